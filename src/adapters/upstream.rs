@@ -79,6 +79,8 @@ pub struct Access {
     /// A proxy on the way. The environment's is never used: the address was chosen by the operator,
     /// and nothing else may send prompts elsewhere.
     pub proxy: Option<String>,
+    /// Whether the server closes connections that it promised to keep. Each request then gets a new one.
+    pub closes_connections: bool,
 }
 
 impl std::fmt::Debug for Access {
@@ -87,6 +89,7 @@ impl std::fmt::Debug for Access {
             .field("has_key", &self.api_key.is_some())
             .field("ca_file", &self.ca_file)
             .field("proxy", &self.proxy)
+            .field("closes_connections", &self.closes_connections)
             .finish()
     }
 }
@@ -244,7 +247,7 @@ pub(super) fn client(waits: ServerWaits, access: &Access) -> Result<Client, Serv
         .use_preconfigured_tls(tls(access)?)
         .default_headers(headers)
         .connect_timeout(waits.connect)
-        .pool_max_idle_per_host(IDLE_CONNECTIONS_MAX)
+        .pool_max_idle_per_host(if access.closes_connections { 0 } else { IDLE_CONNECTIONS_MAX })
         .pool_idle_timeout(IDLE_TIME)
         .redirect(redirect::Policy::none());
     let builder = match &access.proxy {

@@ -5,10 +5,12 @@ use std::fs;
 use std::path::Path;
 
 use crate::live::{self, Client, SECOND, config};
+use crate::python;
 use crate::support::random::Random;
 use crate::support::tiny_gguf::{Tiny, tokens};
 use bizra_omega::adapters::edge::catalogue::LocalModels;
 use bizra_omega::adapters::edge::model::ModelSource;
+use bizra_omega::config::Engine;
 use candle_core::quantized::gguf_file::Value;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -182,4 +184,24 @@ async fn the_built_in_engine_is_replaced_when_it_is_killed_or_stuck() {
         }
     };
     tokio::time::timeout(10 * SECOND, gone).await.expect("no engine outlives its node");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_is_lost_with_a_connection_that_llama_cpp_closes_late() {
+    if tokio::task::spawn_blocking(python::interpreter).await.unwrap().is_none() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let model = Tiny::new("llama").with("general.name", Value::String("model".into()));
+    put(dir.path(), "model", &model.bytes());
+    let mut config = config(dir.path());
+    config.inference.edge.engine = Engine::LlamaServer;
+    config.inference.edge.llama_server = Some(python::script("late_closer.py"));
+    let node = bizra_omega::node::start(config).await.unwrap();
+    let client = Client::new(node.address(), dir.path());
+    for _ in 0..5 {
+        let (status, answer) = ask(&client, "model", 8).await;
+        assert_eq!((status, &answer["text"]), (200, &json!("It falls.")), "{answer}");
+    }
+    node.shutdown().await;
 }

@@ -7,11 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use crate::engines::{engines, send};
 use crate::live::{self, SECOND, config};
 use crate::python;
 use bizra_omega::config::{Config, Engine};
 use bizra_omega::node::Node;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// llama.cpp's server as a process of its own, ended with the test.
@@ -109,23 +110,6 @@ async fn node_with_engine(dir: &Path, model: &str) -> (Node, PathBuf) {
     let mut config = config_with_engine(dir);
     config.inference.edge.model = Some(link.clone());
     (bizra_omega::node::start(config).await.unwrap(), link)
-}
-
-/// The processes that were started for the model at `path`.
-fn engines(path: &Path) -> Vec<i32> {
-    let pid = |entry: fs::DirEntry| entry.file_name().to_str()?.parse().ok();
-    let is_engine = |pid: &i32| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        String::from_utf8_lossy(&line).contains(path.to_str().unwrap())
-    };
-    let all = fs::read_dir("/proc").unwrap().flatten().filter_map(pid);
-    all.filter(is_engine).collect()
-}
-
-fn send(signal: Signal, pids: &[i32]) {
-    for pid in pids {
-        kill_process(Pid::from_raw(*pid).unwrap(), signal).unwrap();
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -201,7 +201,9 @@ impl LlamaServer {
         let command = bound_to_this_thread(command, "KILL");
         let process = Process::start(command, Stdio::null()).map_err(|error| fail(&error))?;
 
-        let access = Access { api_key: Some(key.into()), ..Access::default() };
+        // It hangs up after each stream, on a busy machine so late that the next request is lost with it.
+        let access =
+            Access { api_key: Some(key.into()), closes_connections: true, ..Access::default() };
         let waits = ServerWaits {
             first_token: PROGRESS_WAIT,
             between_tokens: PROGRESS_WAIT,

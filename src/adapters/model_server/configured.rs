@@ -85,6 +85,7 @@ impl Configured {
             api_key: api_key.map(|key| key.reveal().into()),
             ca_file: config.ca_file.clone(),
             proxy: config.proxy.clone(),
+            closes_connections: false,
         };
         let key = if access.ca_file.is_some() { "ca_file" } else { "url" };
         let server = ModelServer::new(self.kind, &config.url, waits, &access);
