@@ -1,7 +1,7 @@
 //! How many tokens a second a model writes: through a node, beside llama.cpp's server asked by the same
 //! client without one, and the built-in engine. By turns in one run, so that a busy machine is as busy for
-//! each; what counts is the ratio. Then how much time a node adds to a short answer over HTTP, with tools and
-//! without.
+//! each; what counts is the ratio. Then an agent's work, and how much time a node adds to a short answer over
+//! HTTP, with tools and without.
 //!
 //! `cargo bench --bench engines -- MODEL.gguf` needs `llama-server` in the `PATH`. Without a model, or as
 //! a test, it only says so.
@@ -9,25 +9,29 @@
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use bizra_omega::adapters::edge::llama_server::{LlamaServer, LlamaServerSettings, on_path};
 use bizra_omega::adapters::edge::process::answer_text;
-use bizra_omega::config::{Config, Engine};
+use bizra_omega::config::{Config, Engine, Speculation};
+use bizra_omega::domain::inference::conversation::Form;
 use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::{InferenceRequest, conversation::Form};
 use bizra_omega::domain::rate::ClientAddr;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{Embedded, start, start_embedded};
-use futures_util::future::join_all;
+use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use reqwest::Client;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
 const ROUNDS: usize = 5;
-const TOKENS: i64 = 120;
-const CALLERS: [usize; 2] = [1, 4];
+const TOKENS: i64 = 60;
+const CALLERS: [usize; 2] = [1, 8];
+
+/// Functions of four lines each in the file that an agent rewrites.
+const FUNCTIONS: usize = 50;
 
 /// Short answers by turns, of which the median counts.
 const SHORT_ROUNDS: usize = 200;
@@ -41,38 +45,71 @@ enum Way {
 }
 
 impl Way {
-    async fn ask(&self, request: InferenceRequest) -> Result<(), Failure> {
-        match self {
-            Self::Direct(server) => _ = answer_text(&**server, &request, Timestamp::now()).await?,
+    /// Continues a text; answers with what, and after how many seconds.
+    async fn ask(&self, raw: RawRequest) -> Result<(String, f64), Failure> {
+        let request = raw.validate(&RequestLimits::default())?;
+        let began = Instant::now();
+        let text = match self {
+            Self::Direct(server) => answer_text(&**server, &request, Timestamp::now()).await?,
             Self::Node(node) => {
                 let until = Deadline::after(Duration::from_secs(600));
                 let (id, client) = ("bench".to_owned(), ClientAddr::V4(1));
                 let inference = &node.handles().inference;
-                inference.generate(until, id, client, Box::new(request), None, None).await??;
+                let answer = inference.generate(until, id, client, Box::new(request), None, None);
+                answer.await??.generated.text
             }
-        }
-        Ok(())
+        };
+        Ok((text, began.elapsed().as_secs_f64()))
     }
 
-    /// Tokens a second of so many callers together.
-    async fn measure(&self, callers: usize) -> Result<f64, Failure> {
-        let request = || {
-            let raw = RawRequest {
-                prompt: "Once upon a time there was a miller who".to_owned(),
-                form: Form::Completion,
-                max_tokens: Some(TOKENS),
-                temperature: Some(0.0),
-                ..RawRequest::default()
-            };
-            raw.validate(&RequestLimits::default())
+    /// Tokens a second of so many callers together. Each text is new, so that nothing can be guessed.
+    async fn measure(&self, callers: usize, round: usize) -> Result<f64, Failure> {
+        let ask = |caller: usize| {
+            let prompt = format!("In the year 1{callers}{round}{caller} there was a miller who");
+            self.ask(RawRequest { temperature: Some(0.7), ..completion(prompt, TOKENS) })
         };
-        let requests = (0..callers).map(|_| request()).collect::<Result<Vec<_>, _>>()?;
         let began = Instant::now();
-        for outcome in join_all(requests.into_iter().map(|request| self.ask(request))).await {
-            outcome?;
-        }
+        try_join_all((0..callers).map(ask)).await?;
         Ok(callers as f64 * TOKENS as f64 / began.elapsed().as_secs_f64())
     }
+}
+
+fn completion(prompt: String, tokens: i64) -> RawRequest {
+    let (form, max_tokens, temperature) = (Form::Completion, Some(tokens), Some(0.0));
+    RawRequest { prompt, form, max_tokens, temperature, ..RawRequest::default() }
+}
+
+/// A file is written again with one change, and then the conversation goes on.
+async fn agent(direct: &Way, node: &Way) -> Result<(), Failure> {
+    let verbs = ["count", "sort", "load", "check", "merge"].iter().cycle();
+    let nouns = [
+        "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
+    ];
+    let names = verbs.zip(nouns.iter().cycle()).take(FUNCTIONS).enumerate();
+    let function = |(at, (verb, noun))| {
+        format!(
+            "def {verb}_{noun}(store):\n    {noun} = store.{verb}({at})\n    return {noun}[:LIMIT]\n\n"
+        )
+    };
+    let file: String = names.map(function).collect();
+    let prompt = format!("# Before\nLIMIT = 10\n\n{file}# After\nLIMIT = 20\n\ndef count_rows");
+    let rewrite = || RawRequest { stop: vec!["# ".to_owned()], ..completion(prompt.clone(), 1500) };
+    let ((theirs, slow), (ours, fast)) = (direct.ask(rewrite()).await?, node.ask(rewrite()).await?);
+    let (lines, same) = (ours.lines().count(), if ours == theirs { "the same" } else { "another" });
+    let mut out = std::io::stdout();
+    writeln!(
+        out,
+        "\n{lines} lines rewritten, {same} text: llama-server {slow:.1} s, node {fast:.1} s, ratio {:.2}",
+        slow / fast
+    )?;
+    let (_, next) = node.ask(completion(format!("{prompt}{ours}# What changed?"), 1)).await?;
+    let (_, anew) = node.ask(completion(format!("Read this.\n{prompt}{ours}"), 1)).await?;
+    writeln!(
+        out,
+        "first token of the next turn {next:.2} s, read anew {anew:.1} s, ratio {:.3}",
+        next / anew
+    )?;
+    Ok(())
 }
 
 async fn node(model: &Path, engine: Engine, data_dir: &Path) -> Result<Way, Failure> {
@@ -102,6 +139,7 @@ async fn overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), F
     let mut server = Command::new(program);
     server.arg("--model").arg(model).args(["--host", "127.0.0.1", "--port", &port]);
     server.args(["--ctx-size", "8192", "--parallel", "4", "--kv-unified"]);
+    server.stdout(Stdio::null()).stderr(Stdio::null());
     let _server = server.env("LLAMA_API_KEY", "bench").kill_on_drop(true).spawn()?;
     let mut config = Config::default();
     config.node.data_dir = data_dir.join("overhead");
@@ -159,6 +197,7 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
         projector: None,
         parallel: 4,
         threads: 0,
+        speculation: Speculation::None,
         is_optional: false,
     };
     let ways = [
@@ -167,15 +206,15 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
         ("node, built-in", node(&model, Engine::BuiltIn, dir.path()).await?),
     ];
     for (_, way) in &ways {
-        way.measure(1).await?;
+        way.measure(1, ROUNDS).await?;
     }
     let mut out = std::io::stdout();
     writeln!(out, "{:<20} {:>8} {:>14} {:>8}", "asked", "callers", "tokens/s", "ratio")?;
     for callers in CALLERS {
         let mut found = vec![Vec::new(); ways.len()];
-        for _ in 0..ROUNDS {
+        for round in 0..ROUNDS {
             for ((_, way), rates) in ways.iter().zip(&mut found) {
-                rates.push(way.measure(callers).await?);
+                rates.push(way.measure(callers, round).await?);
             }
         }
         let medians: Vec<f64> = found.iter_mut().map(|rates| median(rates)).collect();
@@ -183,6 +222,7 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
             writeln!(out, "{name:<20} {callers:>8} {rate:>14.1} {:>8.2}", rate / medians[0])?;
         }
     }
+    agent(&ways[0].1, &ways[1].1).await?;
     drop(ways);
     overhead(&model, &program, dir.path()).await
 }

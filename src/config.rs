@@ -369,6 +369,20 @@ pub struct EdgeConfig {
     pub parallel: usize,
     /// Threads for one request; 0 is every core.
     pub threads: usize,
+    /// How llama.cpp guesses ahead.
+    pub speculation: Speculation,
+}
+
+/// Speculative decoding: the engine guesses the next tokens, and the model checks them all in one pass.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Speculation {
+    /// Where the last 24 tokens stood before, it guesses what followed then. Of llama.cpp's ways this is the one
+    /// that costs nothing on new text.
+    #[default]
+    NgramMod,
+    /// It does not guess.
+    None,
 }
 
 /// What computes with the models of the edge tier.

@@ -14,6 +14,7 @@ use bizra_omega::adapters::edge::generate::GenerateLimits;
 use bizra_omega::adapters::edge::llama_server::LlamaServerSettings;
 use bizra_omega::adapters::edge::model::ModelSource;
 use bizra_omega::adapters::models::{ModelStore, ModelStoreError};
+use bizra_omega::config::Speculation;
 use bizra_omega::domain::inference::request::{self, RawRequest};
 use bizra_omega::domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo};
 use bizra_omega::domain::model_store::ModelName;
@@ -304,6 +305,7 @@ fn no_server(is_optional: bool) -> LlamaServerSettings {
         projector: None,
         parallel: 1,
         threads: 0,
+        speculation: Speculation::None,
         is_optional,
     }
 }

@@ -339,5 +339,17 @@ async fn an_engine_that_is_installed_answers() {
     let answer = post(&format!("http://{}/v1/chat/completions", node.address()), &body).await;
     let payload = &answer["bizra"]["envelope"]["payload"];
     assert_eq!(payload["engine"], format!("llama.cpp {}", engine["build"].as_str().unwrap()));
+
+    // A text that repeats itself is guessed, which must change neither it nor its probabilities.
+    let url = format!("http://{}/v1/completions", node.address());
+    let prompt = "A red fox ran over the hill, and a blue bird flew after it. ".repeat(8);
+    let mut body = json!({ "prompt": prompt.trim_end(), "max_tokens": 60, "temperature": 0 });
+    let guessed = post(&url, &body).await;
+    body["logprobs"] = 2.into();
+    let exact = post(&url, &body).await;
+    assert_eq!(guessed["choices"][0]["text"], exact["choices"][0]["text"], "{guessed}");
+    let chances = exact["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
+    assert_eq!(chances.len(), 60);
+    assert!(chances.iter().all(|it| it.as_f64().unwrap() < 0.0), "{chances:?}");
     node.shutdown().await;
 }

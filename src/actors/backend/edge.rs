@@ -15,7 +15,7 @@ use crate::actor::{Actor, Failure, MessageContext};
 use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
 use crate::actors::backend::{Broken, NO_DECISIONS, Received, answer, begin, receive};
 use crate::adapters::edge::built_in::BuiltInEngine;
-use crate::adapters::edge::catalogue::{FoundModel, LocalModels};
+use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels};
 use crate::adapters::edge::demo::{DEMO, DEMO_NOTE};
 use crate::adapters::edge::generate::GenerateLimits;
 use crate::adapters::edge::llama_server::LlamaServerSettings;
@@ -147,9 +147,7 @@ impl EdgeBackend {
             let mut able = listed.filter(|it| self.cache.has_server(it) && is_able(it));
             seen = able.next().unwrap_or(seen);
         }
-        // llama.cpp's server tells nothing of a prompt.
-        let has_prompt = request.logprobs.is_some_and(|wanted| wanted.has_prompt);
-        seen.is_for_built_in = has_prompt && self.cache.has_server(&seen);
+        seen.role = self.cache.role_for(&seen, &request);
         self.can_serve(&request, &seen)?;
         let place = self.places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
@@ -258,7 +256,7 @@ impl EdgeBackend {
                 "questions",
                 "the built-in engine answers no typed questions; run bizra engine install",
             )
-        } else if seen.is_for_built_in && is_foreign {
+        } else if seen.role == EngineRole::PromptLogprobs && is_foreign {
             (
                 "echo",
                 "only llama.cpp runs it, which gives no log probabilities of a prompt (echo); choose a model of \

@@ -84,8 +84,19 @@ pub struct FoundModel {
     pub peek: Result<Peek, String>,
     /// What turns pictures into tokens for it ([`Projector`]).
     pub projector: Option<Projector>,
-    /// Whether the built-in engine has to run it, whatever else is installed.
-    pub is_for_built_in: bool,
+    /// Which of its engines is meant.
+    pub role: EngineRole,
+}
+
+/// What an engine of a model is for. One serves every request, but for those that llama.cpp would answer wrongly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum EngineRole {
+    /// Whatever no other is for.
+    Main,
+    /// llama.cpp without speculation: it calls guessed tokens certain, and a request cannot turn that off.
+    Logprobs,
+    /// The built-in engine: llama.cpp tells no log probabilities of a prompt.
+    PromptLogprobs,
 }
 
 /// Where models are looked for.
@@ -194,7 +205,7 @@ impl LocalModels {
             _ => None,
         };
         let (name, aliases) = (String::new(), Vec::new());
-        FoundModel { name, aliases, source, stamp, peek, projector, is_for_built_in: false }
+        FoundModel { name, aliases, source, stamp, peek, projector, role: EngineRole::Main }
     }
 
     /// Reads the headers of files that were not read in this state.

@@ -27,7 +27,7 @@ use crate::adapters::models::engine::installed;
 use crate::adapters::openai::chat::{ExpectedAnswer, body, message};
 use crate::adapters::openai::{OpenAiServer, OpenAiStream};
 use crate::adapters::upstream::{Access, AnswerPart, ServerError, ServerWaits};
-use crate::config::{EdgeConfig, Engine};
+use crate::config::{EdgeConfig, Engine, Speculation};
 use crate::domain::bytes::to_hex;
 use crate::domain::inference::conversation::{ChatTurn, Form, Role, plain_text};
 use crate::domain::inference::schema::simplify;
@@ -45,6 +45,9 @@ const LOAD_WAIT: Duration = Duration::from_secs(900);
 
 /// Pause between looks whether it has loaded.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
+
+/// A server that has not begun to answer after so long is asked whether it lives.
+const LIFE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Tokens of a prompt that are read before the server looks whether anybody still waits for the answer; it computes
 /// no more than these at once anyway.
@@ -69,6 +72,8 @@ pub struct LlamaServerSettings {
     pub parallel: usize,
     /// Threads that compute; 0 leaves it to the program.
     pub threads: usize,
+    /// How it guesses ahead.
+    pub speculation: Speculation,
     /// Whether the built-in engine serves where the program does not start.
     pub is_optional: bool,
 }
@@ -90,8 +95,16 @@ impl LlamaServerSettings {
         }?;
         let parallel = if config.parallel == 0 { PARALLEL } else { config.parallel };
         let is_optional = config.engine == Engine::Auto;
-        let (context_tokens, projector, threads) = (0, None, config.threads);
-        Some(Self { program, context_tokens, projector, parallel, threads, is_optional })
+        let EdgeConfig { threads, speculation, .. } = *config;
+        Some(Self {
+            program,
+            context_tokens: 0,
+            projector: None,
+            parallel,
+            threads,
+            speculation,
+            is_optional,
+        })
     }
 }
 
@@ -198,6 +211,10 @@ impl LlamaServer {
         // Prompts that no place holds any more: gigabytes beside those that the node counts.
         command.env("LLAMA_ARG_CACHE_RAM", "0");
         command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
+        if settings.speculation == Speculation::NgramMod {
+            // Older builds overlook the variable, and would end over an argument.
+            command.env("LLAMA_ARG_SPEC_TYPE", "ngram-mod");
+        }
         let command = bound_to_this_thread(command, "KILL");
         let process = Process::start(command, Stdio::null()).map_err(|error| fail(&error))?;
 
@@ -255,7 +272,18 @@ impl LlamaServer {
         now: Timestamp,
     ) -> Result<LlamaServerAnswer, ServerError> {
         let abandoned = AbandonedWork(Some((self.process.killer(), self.server.clone())));
-        match self.ask(request, now).await {
+        // A long prompt keeps it silent too; only a frozen one does not tell its health.
+        let frozen = async {
+            sleep(LIFE_PAUSE).await;
+            if timeout(LIFE_WAIT, self.server.call("health", None)).await.is_ok() {
+                std::future::pending::<()>().await;
+            }
+        };
+        let asked = tokio::select! {
+            asked = self.ask(request, now) => asked,
+            () = frozen => Err(ServerError::Silent(LIFE_WAIT)),
+        };
+        match asked {
             Ok(stream) => Ok(LlamaServerAnswer { stream, abandoned }),
             Err(error) => {
                 abandoned.done();
@@ -310,12 +338,7 @@ impl LlamaServer {
             body.insert("verbose".to_owned(), true.into());
             body.insert("response_fields".to_owned(), json!(["stopping_word"]));
         }
-        let life = async {
-            let shown = timeout(LIFE_WAIT, self.server.call("health", None)).await;
-            shown.unwrap_or(Err(ServerError::Silent(LIFE_WAIT))).map(|_| ())
-        };
         if request.form == Form::Completion {
-            life.await?;
             let asked = ExpectedAnswer { is_call, ..ExpectedAnswer::default() };
             return self.server.ask("", Form::Completion, body, asked).await;
         }
@@ -327,7 +350,7 @@ impl LlamaServer {
             told["reasoning_effort"] = effort.into();
         }
         body.insert("chat_template_kwargs".to_owned(), told);
-        tokio::try_join!(life, self.arrange(&request, &mut body))?;
+        self.arrange(&request, &mut body).await?;
         for texts in ["messages", "tools"] {
             body.get_mut(texts).into_iter().for_each(|texts| self.control.break_in(texts));
         }
@@ -523,6 +546,7 @@ mod tests {
                 projector: None,
                 parallel: 1,
                 threads: 0,
+                speculation: Speculation::None,
                 is_optional: false,
             };
             LlamaServer::start(Path::new("absent.gguf"), &settings).await.unwrap_err()

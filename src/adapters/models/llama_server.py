@@ -46,6 +46,8 @@ if key := os.environ.get("LLAMA_API_KEY"):
     params.api_keys = [key]
 if arguments.threads:
     params.cpuparams.n_threads = arguments.threads
+if os.environ.get("LLAMA_ARG_SPEC_TYPE") == "ngram-mod":
+    params.speculative.types = [llama_cpp.common_speculative_type.COMMON_SPECULATIVE_TYPE_NGRAM_MOD]
 server = llama_cpp.Server(params)
 while True:
     signal.pause()

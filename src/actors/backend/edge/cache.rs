@@ -8,17 +8,18 @@ use std::{fs, io};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
-use crate::actors::backend::edge::NAME;
+use crate::actors::backend::edge::{NAME, decides};
 use crate::adapters::edge::built_in::BuiltInEngine;
-use crate::adapters::edge::catalogue::{FoundModel, LocalModels, Peek, Stamp};
+use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels, Peek, Stamp};
 use crate::adapters::edge::demo::{DEMO_NAME, DEMO_NOTE};
 use crate::adapters::edge::generate::GenerateLimits;
 use crate::adapters::edge::llama_server::{EngineError, LlamaServer, LlamaServerSettings};
 use crate::adapters::edge::model::{KnownDigest, ModelSource, digest};
 use crate::adapters::edge::process::EngineProcess;
 use crate::adapters::models::{Hold, hold};
-use crate::domain::inference::BackendError;
+use crate::config::Speculation;
 use crate::domain::inference::resident::{NoMemory, Residents};
+use crate::domain::inference::{BackendError, InferenceRequest};
 
 /// What was seen of files counts for so long, unless their folder changes or a model is asked for that
 /// was not seen.
@@ -72,8 +73,8 @@ struct CacheState {
 struct ModelKey {
     title: String,
     stamp: Option<Stamp>,
-    /// A model may be in memory twice, once for each engine.
-    is_for_built_in: bool,
+    /// A model may be in memory once for each role.
+    role: EngineRole,
 }
 
 /// A model that is no longer needed, with what keeps its engine and its file.
@@ -357,7 +358,24 @@ impl ModelCache {
     /// The settings for a model that llama.cpp runs.
     fn server_for(&self, seen: &FoundModel) -> Option<&LlamaServerSettings> {
         let is_file = matches!(seen.source, ModelSource::Path(_));
-        self.server.as_ref().filter(|_| is_file && !seen.is_for_built_in)
+        self.server.as_ref().filter(|_| is_file && seen.role != EngineRole::PromptLogprobs)
+    }
+
+    /// How llama.cpp guesses ahead for a model. It cannot where there are pictures, and a decision has no text.
+    fn speculation(&self, seen: &FoundModel) -> Speculation {
+        let can = seen.role == EngineRole::Main && seen.projector.is_none() && !decides(seen);
+        self.server_for(seen).filter(|_| can).map_or(Speculation::None, |it| it.speculation)
+    }
+
+    /// Which engine of a model serves a request.
+    pub(super) fn role_for(&self, seen: &FoundModel, request: &InferenceRequest) -> EngineRole {
+        match request.logprobs {
+            Some(wanted) if wanted.has_prompt && self.has_server(seen) => {
+                EngineRole::PromptLogprobs
+            }
+            Some(_) if self.speculation(seen) != Speculation::None => EngineRole::Logprobs,
+            _ => EngineRole::Main,
+        }
     }
 
     /// Whether llama.cpp runs a model.
@@ -422,7 +440,9 @@ impl ModelCache {
         if let (Some(settings), ModelSource::Path(path)) = (self.server_for(seen), &seen.source) {
             let context_tokens = self.context_tokens(seen, peek).unwrap_or(CONTEXT_MIN);
             let projector = seen.projector.as_ref().map(|projector| projector.path.clone());
-            let settings = LlamaServerSettings { context_tokens, projector, ..settings.clone() };
+            let speculation = self.speculation(seen);
+            let settings =
+                LlamaServerSettings { context_tokens, projector, speculation, ..settings.clone() };
             match LlamaServer::start(path, &settings).await {
                 Err(error @ EngineError::Start { .. }) if settings.is_optional => {
                     warn!(actor = NAME, model = seen.name, %error, "the built-in engine serves");
@@ -541,7 +561,7 @@ impl CacheState {
 
 impl ModelKey {
     fn of(seen: &FoundModel) -> Self {
-        let FoundModel { source, stamp, is_for_built_in, .. } = seen;
-        Self { title: source.title(), stamp: *stamp, is_for_built_in: *is_for_built_in }
+        let FoundModel { source, stamp, role, .. } = seen;
+        Self { title: source.title(), stamp: *stamp, role: *role }
     }
 }
