@@ -25,8 +25,8 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::messages::addr::{ActorMessage, Deadline, Delivery, Mail, Permit};
-use crate::messages::supervisor::{Fault, HandledMessages};
+use crate::messages::addr::{ActorMessage, ActorName, Deadline, Delivery, Mail, Permit};
+use crate::messages::supervisor::{ActorInfo, Fault, HandledMessages};
 use crate::metrics::{AddrMeter, Metrics};
 use crate::trace;
 
@@ -92,17 +92,27 @@ pub trait Actor: Send + Sync + Sized + 'static {
         async {}
     }
 
-    /// Kills the processes that it keeps. Called when an actor is killed on purpose, which would otherwise
-    /// leave them as they are for its successor.
-    fn process_killer(&self) -> Box<dyn Fn() + Send + Sync> {
-        Box::new(|| {})
+    /// The processes that it keeps, if it is one that does.
+    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
+        None
     }
+}
+
+/// Processes that an actor keeps, and that outlive its incarnations. Its supervisor shows and kills them without
+/// asking the actor, which may hang.
+pub trait ChildProcesses: Send + Sync {
+    /// How each stands.
+    fn list(&self) -> Vec<ActorInfo>;
+
+    /// Kills the one of this name, or all, as a crash would.
+    fn kill(&self, name: Option<&str>);
 }
 
 /// What a handler gets with each message: its deadline, its place in the mailbox, and a way to run longer
 /// work.
 #[derive(Debug)]
 pub struct MessageContext {
+    actor: ActorName,
     deadline: Deadline,
     permit: Permit,
     heartbeat: Arc<Heartbeat>,
@@ -119,7 +129,8 @@ impl MessageContext {
     /// fails.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
         let span = tracing::Span::current();
-        let Self { permit, heartbeat, .. } = self;
+        let Self { actor, permit, heartbeat, .. } = self;
+        let work = actor.calling(work);
         let tasks = heartbeat.tasks.clone();
         tasks.spawn(
             async move {
@@ -319,7 +330,7 @@ pub(crate) type Announce = Box<dyn FnOnce(ActorCell) + Send>;
 /// Runs an [`Actor`] as a ractor actor.
 pub(crate) struct ActorRunner<A: Actor> {
     pub(crate) actor: A,
-    pub(crate) name: String,
+    pub(crate) name: ActorName,
     pub(crate) metrics: Metrics,
     pub(crate) meter: AddrMeter,
     pub(crate) heartbeat: Arc<Heartbeat>,
@@ -374,9 +385,16 @@ impl<A: Actor> ActorRunner<A> {
         permit.take();
         let place = self.kind(message.kind(), &mut state.kinds);
         self.heartbeat.kind.store(place + 1, Ordering::Relaxed);
-        let context = MessageContext { deadline, permit, heartbeat: self.heartbeat.clone() };
-        let span = trace::message(span, &self.name, state.kinds[place].name);
-        let outcome = self.actor.handle(message, context, &mut state.inner).instrument(span).await;
+        let context = MessageContext {
+            actor: self.name.clone(),
+            deadline,
+            permit,
+            heartbeat: self.heartbeat.clone(),
+        };
+        let span = trace::message(span, self.name.as_str(), state.kinds[place].name);
+        let handling =
+            self.name.clone().calling(self.actor.handle(message, context, &mut state.inner));
+        let outcome = handling.instrument(span).await;
         let elapsed = started.elapsed();
         state.kinds[place].seconds.observe(elapsed.as_secs_f64());
         state.kinds[place].meter.add(elapsed);
@@ -392,7 +410,7 @@ impl<A: Actor> ActorRunner<A> {
     fn kind(&self, kind: &'static str, known: &mut Vec<MessageKind>) -> usize {
         let place = known.iter().position(|it| std::ptr::eq(it.name, kind));
         place.unwrap_or_else(|| {
-            let seconds = self.metrics.handle_seconds(&self.name, kind);
+            let seconds = self.metrics.handle_seconds(self.name.as_str(), kind);
             known.push(MessageKind { name: kind, seconds, meter: self.heartbeat.meter(kind) });
             known.len() - 1
         })
@@ -427,7 +445,7 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
         Ok(RunnerState {
             inner,
             kinds: Vec::new(),
-            wait_seconds: self.metrics.wait_seconds(&self.name),
+            wait_seconds: self.metrics.wait_seconds(self.name.as_str()),
             is_stamp_due: false,
             without_pause: Duration::ZERO,
         })

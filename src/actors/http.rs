@@ -9,7 +9,7 @@ use crate::http::server::{Accepting, HttpServer};
 use crate::messages::http::HttpMsg;
 
 /// The actor's name.
-pub const NAME: &str = "http";
+pub const NAME: &str = crate::messages::http::NAME;
 
 /// Accepts connections for as long as it lives.
 #[derive(Debug)]

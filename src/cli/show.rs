@@ -67,6 +67,7 @@ fn branch(actors: &Value, depth: usize, rows: &mut Vec<Vec<String>>) {
             failure,
         ]);
         branch(&actor["children"], depth + 1, rows);
+        branch(&actor["processes"], depth + 1, rows);
     }
 }
 

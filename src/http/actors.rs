@@ -1,5 +1,7 @@
 //! The supervision tree, and faults injected into it.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
@@ -46,6 +48,9 @@ pub(super) struct ActorTree {
     "last_failure": null,
     "failures": [],
     "children": [],
+    "callers": { "envelope": 1 },
+    "processes": [],
+    "pid": null,
 })))]
 pub(super) struct ActorNode {
     /// Its name.
@@ -80,6 +85,15 @@ pub(super) struct ActorNode {
     /// Those that it supervises, in start order.
     #[schema(no_recursion)]
     children: Vec<ActorNode>,
+    /// The actors that wait for its answer at this moment, and with how many calls each.
+    callers: BTreeMap<String, usize>,
+    /// The engines that it keeps, each named `ACTOR:MODEL`. One that has ended is `stopped` until the next request
+    /// for its model.
+    #[schema(no_recursion)]
+    processes: Vec<ActorNode>,
+    /// The number of its process, if this is an engine that runs.
+    #[schema(required)]
+    pid: Option<u32>,
 }
 
 /// Messages of one kind that an actor has handled.
@@ -133,6 +147,13 @@ impl From<ActorInfo> for ActorNode {
             last_failure: info.failures.first().cloned().map(LastFailure::from),
             failures: info.failures.into_iter().map(LastFailure::from).collect(),
             children: info.children.into_iter().map(Self::from).collect(),
+            callers: info
+                .callers
+                .into_iter()
+                .map(|(name, calls)| (name.to_string(), calls))
+                .collect(),
+            processes: info.processes.into_iter().map(Self::from).collect(),
+            pid: info.pid,
         }
     }
 }
@@ -187,7 +208,7 @@ pub(super) struct Stopped {
 /// Makes an actor fail.
 ///
 /// Its supervisor starts it again. Every kind but `error` is refused with 403 unless fault injection
-/// are enabled in the configuration (`chaos.enabled`).
+/// is enabled in the configuration (`chaos.enabled`). An engine's process is killed, whatever the kind.
 #[utoipa::path(
     post,
     path = "/api/v1/actors/{name}/stop",

@@ -277,6 +277,9 @@ mod tests {
             is_critical,
             failures: Vec::new(),
             children,
+            callers: BTreeMap::new(),
+            processes: Vec::new(),
+            pid: None,
         }
     }
 

@@ -30,7 +30,8 @@ use crate::http::{
     gates, health, identity, inference, metrics, models, ollama, openai, patterns, preferences,
     status, tlog, token, ui, ws,
 };
-use crate::messages::addr::Deadline;
+use crate::messages::addr::{ActorName, Deadline};
+use crate::messages::http::NAME;
 
 /// How much later than its handler a request is given up, so that the handler, which knows more,
 /// is the one to say what took too long.
@@ -262,7 +263,8 @@ async fn enter(
         }
         let deadline = Deadline::after(wait);
         request.extensions_mut().insert(RequestDeadline(deadline));
-        let answer = tokio::time::timeout_at(deadline.instant() + LAST_WORD, next.run(request));
+        let answer = ActorName::from(NAME).calling(next.run(request));
+        let answer = tokio::time::timeout_at(deadline.instant() + LAST_WORD, answer);
         answer.await.map_err(|_| ApiError::timeout())
     };
     tokio::select! {

@@ -22,6 +22,8 @@ use crate::http::preferences::Applied;
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::request_log::ErrorCode;
 use crate::http::server::Readiness;
+use crate::messages::addr::ActorName;
+use crate::messages::http::NAME;
 use crate::messages::inference_router::{Answer, Progress};
 
 /// Pieces that wait for a slow reader; then the model waits with them.
@@ -153,6 +155,7 @@ fn start(
         let answer = inference.generate(deadline, id, client, request, progress, Some(envelope));
         Ok(answer.await??)
     };
+    let work = ActorName::from(NAME).calling(work);
     StreamWork(tokio::spawn(work.instrument(tracing::Span::current())))
 }
 

@@ -6,6 +6,7 @@
 //! ([`CallError`]). ractor's own mailboxes are unbounded and its references die with their actor,
 //! which is why nothing outside this module and `crate::actor` touches them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -20,11 +21,13 @@ use tokio::time::Instant;
 
 use crate::metrics::AddrMeter;
 
+use callers::Callers;
 use mail::MailboxLimit;
 pub use mail::Permit;
 pub(crate) use mail::{Delivery, Mail};
 use succession::{Killed, Serving, Succession};
 
+mod callers;
 mod mail;
 mod succession;
 
@@ -184,6 +187,7 @@ struct Mailbox<M: ActorMessage> {
     live: ArcSwapOption<Incarnation<M>>,
     succession: watch::Sender<Succession>,
     killed: Mutex<Killed>,
+    callers: Callers,
     meter: AddrMeter,
 }
 
@@ -221,6 +225,7 @@ impl<M: ActorMessage> Addr<M> {
                 live: ArcSwapOption::empty(),
                 succession,
                 killed: Mutex::default(),
+                callers: Callers::default(),
                 meter,
             }),
         }
@@ -239,6 +244,11 @@ impl<M: ActorMessage> Addr<M> {
     /// The most messages that may wait.
     pub fn waiting_max(&self) -> usize {
         self.mailbox.limit.waiting_max()
+    }
+
+    /// The actors that wait for an answer, and with how many calls each.
+    pub fn callers(&self) -> BTreeMap<ActorName, usize> {
+        self.mailbox.callers.now()
     }
 
     /// Asks and waits for the answer, at most until `deadline`.
@@ -345,6 +355,7 @@ impl<M: ActorMessage> Addr<M> {
         deadline: Deadline,
         work: impl Future<Output = O>,
     ) -> Result<O, CallError> {
+        let _waiting = self.mailbox.callers.enter();
         let in_time = tokio::time::timeout_at(deadline.0, work).await;
         in_time.map_err(|_| CallError::Late { actor: self.mailbox.name.clone() })
     }

@@ -2,6 +2,9 @@
 
 use crate::messages::addr::ActorMessage;
 
+/// Its name in the tree, under which its handlers call others.
+pub const NAME: &str = "http";
+
 /// No message.
 #[derive(Clone, Copy, Debug)]
 pub enum HttpMsg {}

@@ -1,5 +1,6 @@
 //! What a supervisor can be asked.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::messages::addr::ActorName;
@@ -48,7 +49,7 @@ pub const FAILURES_MAX: usize = 10;
 /// A failure of an actor.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActorFailure {
-    /// How it ended: `panic`, `error`, `stop`, `kill`, `frozen` or `start`.
+    /// How it ended: `panic`, `error`, `stop`, `kill`, `frozen` or `start`; a process by `exit`.
     pub class: &'static str,
     /// What it said.
     pub text: String,
@@ -94,6 +95,12 @@ pub struct ActorInfo {
     pub failures: Vec<ActorFailure>,
     /// Actors below this one, if it is a supervisor.
     pub children: Vec<ActorInfo>,
+    /// The actors that wait for its answer, and with how many calls each.
+    pub callers: BTreeMap<ActorName, usize>,
+    /// The processes that it keeps, each named `ACTOR:NAME`. Their state is no part of the node's health.
+    pub processes: Vec<ActorInfo>,
+    /// The system's number, if this is such a process and runs.
+    pub pid: Option<u32>,
 }
 
 /// Why a fault was not injected.

@@ -1,5 +1,6 @@
 //! Child specifications: what a supervisor must know to keep one child alive.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use ractor::ActorCell;
 
-use crate::actor::{Actor, ActorRunner, Announce, Failure, Heartbeat};
+use crate::actor::{Actor, ActorRunner, Announce, ChildProcesses, Failure, Heartbeat};
 use crate::domain::restart::ChildRules;
 use crate::messages::addr::{ActorMessage, ActorName, Addr, Mail};
 use crate::messages::supervisor::{Fault, SupervisorMsg};
@@ -35,6 +36,7 @@ pub(super) struct Live {
     pub(super) cell: ActorCell,
     pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) control: Control,
+    pub(super) processes: Option<Arc<dyn ChildProcesses>>,
 }
 
 impl fmt::Debug for Live {
@@ -51,6 +53,7 @@ pub(super) trait Launch: Send + Sync {
     fn exonerate(&self, generation: u64);
     fn unbind(&self, generation: u64, is_gone: bool);
     fn waiting(&self) -> (usize, usize);
+    fn callers(&self) -> BTreeMap<ActorName, usize>;
     /// The address of the supervisor this child is, and the names below it.
     fn below(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])>;
 }
@@ -139,9 +142,9 @@ impl ChildSpec {
         self.launch.unbind(last, is_gone);
     }
 
-    /// Whether `name` is this child or below it.
+    /// Whether `name` is this child, one of its processes, or below it.
     pub(super) fn holds(&self, name: &str) -> bool {
-        self.name.as_str() == name
+        name.split(':').next() == Some(self.name.as_str())
             || self.launch.below().is_some_and(|(_, below)| below.iter().any(|c| c.holds(name)))
     }
 }
@@ -162,12 +165,13 @@ where
         let heartbeat = Arc::new(Heartbeat::default());
         let shell = ActorRunner {
             actor: (self.make)(),
-            name: addr.name().as_str().to_owned(),
+            name: addr.name().clone(),
             metrics: self.metrics.clone(),
             meter: self.metrics.addr(addr.name().as_str()),
             heartbeat: heartbeat.clone(),
         };
-        let kill_processes = shell.actor.process_killer();
+        let processes = shell.actor.processes();
+        let kept = processes.clone();
         Box::pin(async move {
             let spawned =
                 <ActorRunner<A> as ractor::Actor>::spawn_linked(None, shell, announce, parent);
@@ -182,13 +186,13 @@ where
                 }
                 ChildCommand::Probe => actor.send_message(Mail::Probe).is_ok(),
                 ChildCommand::Fault(Fault::Kill) => {
-                    kill_processes();
+                    kept.iter().for_each(|kept| kept.kill(None));
                     actor.kill();
                     true
                 }
                 ChildCommand::Fault(fault) => actor.send_message(Mail::Fault(fault)).is_ok(),
             };
-            Ok(Live { cell, heartbeat, control: Box::new(control) })
+            Ok(Live { cell, heartbeat, control: Box::new(control), processes })
         })
     }
 
@@ -206,6 +210,10 @@ where
 
     fn waiting(&self) -> (usize, usize) {
         (self.addr.waiting(), self.addr.waiting_max())
+    }
+
+    fn callers(&self) -> BTreeMap<ActorName, usize> {
+        self.addr.callers()
     }
 
     fn below(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {

@@ -1,5 +1,6 @@
 //! The two places of a supervisor: at the root of a node, and as a child of another supervisor.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::child_cells::ChildCells;
 use super::{ChildSpec, InternalEvent, Myself, Supervisor, SupervisorSettings, note};
 use crate::actor::{Announce, Failure, Heartbeat};
 use crate::domain::restart::{ChildRules, GroupOutcome};
-use crate::messages::addr::{Addr, Mail};
+use crate::messages::addr::{ActorName, Addr, Mail};
 use crate::messages::supervisor::{Fault, SupervisorMsg};
 use crate::metrics::Metrics;
 
@@ -168,7 +169,7 @@ impl Launch for GroupLaunch {
                 }
                 ChildCommand::Fault(fault) => myself.send_message(Mail::Fault(fault)).is_ok(),
             };
-            Ok(Live { cell, heartbeat, control: Box::new(control) })
+            Ok(Live { cell, heartbeat, control: Box::new(control), processes: None })
         })
     }
 
@@ -189,6 +190,10 @@ impl Launch for GroupLaunch {
 
     fn waiting(&self) -> (usize, usize) {
         (self.addr.waiting(), self.addr.waiting_max())
+    }
+
+    fn callers(&self) -> BTreeMap<ActorName, usize> {
+        self.addr.callers()
     }
 
     fn below(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {

@@ -4,6 +4,7 @@ use tracing::{info, warn};
 
 use super::child::ChildCommand;
 use super::{Myself, Supervisor, SupervisorState};
+use crate::actor::ChildProcesses;
 use crate::domain::restart::ChildState;
 use crate::messages::addr::{ActorMessage, Deadline, Delivery, Mail};
 use crate::messages::event::{ActorChange, ActorEvent, Event};
@@ -71,6 +72,9 @@ impl Supervisor {
                         drop(permit);
                     });
                     return;
+                }
+                if spec.name.as_str() != name {
+                    return reply.send(kill_process(child, name, state));
                 }
                 reply.send(self.inject_fault(child, fault, state));
             }
@@ -141,6 +145,9 @@ impl Supervisor {
             is_critical: spec.rules.is_critical,
             failures: state.failures[child].clone(),
             children: Vec::new(),
+            callers: spec.launch.callers(),
+            processes: processes(child, state).map(ChildProcesses::list).unwrap_or_default(),
+            pid: None,
         }
     }
 
@@ -156,5 +163,28 @@ impl Supervisor {
         let (change, reason) = (ActorChange::Failed, Some(failure.text.clone()));
         let event = ActorEvent { actor: name, change, incarnation: generation, reason };
         self.settings.events.publish_of(failure.at_ms, Event::Actor(event));
+    }
+}
+
+fn processes(child: usize, state: &SupervisorState) -> Option<&dyn ChildProcesses> {
+    state.present[child].as_ref()?.live.processes.as_deref()
+}
+
+/// Kills a process that `child` keeps, which is the only way for one to fail.
+fn kill_process(
+    child: usize,
+    name: String,
+    state: &SupervisorState,
+) -> Result<(), InjectFaultError> {
+    let Some(kept) = processes(child, state) else { return Err(InjectFaultError::Unknown(name)) };
+    match kept.list().into_iter().find(|process| process.name.as_str() == name) {
+        None => Err(InjectFaultError::Unknown(name)),
+        Some(ActorInfo { pid: None, name, state, .. }) => {
+            Err(InjectFaultError::NotRunning { name, state })
+        }
+        Some(_) => {
+            kept.kill(Some(&name));
+            Ok(())
+        }
     }
 }

@@ -73,8 +73,8 @@ async fn a_hostile_file_is_an_error_for_that_model_and_nothing_else() {
     let (status, first) = ask(&client, "good", 8).await;
     assert_eq!(status, 200, "{first}");
     let incarnations = async || {
-        let (_, tree) = client.get("/actors").await;
-        tree.to_string().matches("\"restarts\":0").count()
+        let (_, status) = client.get("/status").await;
+        status["supervision"].to_string().matches("\"restarts\":0").count()
     };
     let before = incarnations().await;
 
@@ -202,6 +202,67 @@ async fn no_request_is_lost_with_a_connection_that_llama_cpp_closes_late() {
     for _ in 0..5 {
         let (status, answer) = ask(&client, "model", 8).await;
         assert_eq!((status, &answer["text"]), (200, &json!("It falls.")), "{answer}");
+    }
+    node.shutdown().await;
+}
+
+/// Waits until something `holds` of the edge actor, and gives it and the router as the tree shows them.
+async fn inference_when(
+    client: &Client,
+    holds: impl Fn(&serde_json::Value) -> bool,
+) -> [serde_json::Value; 2] {
+    let named = |all: &serde_json::Value, name: &str| {
+        all.as_array().unwrap().iter().find(|it| it["name"] == name).cloned().unwrap_or_default()
+    };
+    let seen = async {
+        loop {
+            let group = named(&client.get("/actors").await.1["actors"], "inference");
+            let found = ["edge", "inference-router"].map(|name| named(&group["children"], name));
+            if holds(&found[0]) {
+                return found;
+            }
+            tokio::time::sleep(SECOND / 50).await;
+        }
+    };
+    tokio::time::timeout(60 * SECOND, seen).await.expect("the tree shows it")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_tree_shows_an_engine_who_waits_for_it_and_how_it_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = live::start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
+    let [edge, _] = inference_when(&client, |edge| edge["processes"][0]["pid"].is_u64()).await;
+    let (name, pid) = (&edge["processes"][0]["name"], &edge["processes"][0]["pid"]);
+    let name = name.as_str().unwrap();
+    let stop = async |name: &str| client.post(&format!("/actors/{name}/stop"), &json!({})).await.0;
+
+    // Frozen, it keeps its callers waiting for as long as it takes to see them.
+    send(Signal::STOP, &[pid.as_i64().unwrap() as i32]);
+    let killed = async {
+        let is_asked = |edge: &serde_json::Value| {
+            edge["callers"]["inference-router"] == 1 && edge["processes"][0]["queue_depth"] == 1
+        };
+        let [_, router] = inference_when(&client, is_asked).await;
+        assert_eq!(router["callers"], json!({ "http": 1 }));
+        assert_eq!(stop(name).await, 200);
+    };
+    let ((status, answer), ()) = tokio::join!(ask(&client, &name["edge:".len()..], 2), killed);
+    assert_eq!(status, 200, "{answer}");
+    let [edge, router] =
+        inference_when(&client, |edge| edge["processes"][0]["restarts"] == 1).await;
+    let engine = &edge["processes"][0];
+    assert_eq!((&edge["restarts"], &router["callers"]), (&json!(0), &json!({})));
+    assert!(engine["failures"][0]["reason"].as_str().unwrap().contains("signal: 9"), "{engine}");
+    assert_eq!(engine["handled"][0]["count"], 1);
+    assert_ne!(&engine["pid"], pid);
+
+    assert_eq!(stop(name).await, 200);
+    inference_when(&client, |edge| edge["processes"][0]["state"] == "stopped").await;
+    assert_eq!(client.get("/health").await.1["status"], "healthy");
+    assert_eq!(stop(name).await, 409);
+    for unknown in ["edge:other", "edge:", "identity:x", "inference:edge"] {
+        assert_eq!(stop(unknown).await, 404, "{unknown}");
     }
     node.shutdown().await;
 }

@@ -2,6 +2,7 @@
 //! installed, otherwise of the built-in engine. Both are in `adapters::edge`.
 
 mod cache;
+mod history;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use jiff::Timestamp;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{info, warn};
 
-use crate::actor::{Actor, Failure, MessageContext};
+use crate::actor::{Actor, ChildProcesses, Failure, MessageContext};
 use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
 use crate::actors::backend::{Broken, NO_DECISIONS, Received, answer, begin, receive};
 use crate::adapters::edge::built_in::BuiltInEngine;
@@ -159,6 +160,7 @@ impl EdgeBackend {
             let asked = ask(&**engine, &seen.name, &request, pieces.as_ref(), deadline, began);
             let broken = match asked.await {
                 Ok(received) => {
+                    lease.count_answer(received.duration);
                     let (digest, build) = (digest.clone(), engine.build().to_owned());
                     break received.into_generated(
                         &request,
@@ -203,12 +205,6 @@ impl EdgeBackend {
                     reason: error.to_string(),
                 });
             };
-            warn!(
-                actor = NAME,
-                model = seen.name,
-                end,
-                "an engine ended in the middle of its work"
-            );
             if was_shown || tries == TRIES_MAX {
                 let reason = format!("the engine of {} ended: {end}", seen.name);
                 return Err(BackendError::Unavailable(reason));
@@ -393,9 +389,8 @@ impl Actor for EdgeBackend {
         Ok(())
     }
 
-    fn process_killer(&self) -> Box<dyn Fn() + Send + Sync> {
-        let cache = Arc::clone(&self.cache);
-        Box::new(move || cache.kill_engines())
+    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
+        Some(self.cache.clone())
     }
 
     async fn handle(

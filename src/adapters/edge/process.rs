@@ -132,11 +132,19 @@ impl Process {
         timeout(wait, self.ended()).await.ok()
     }
 
-    /// Waits for its end, and answers why.
-    pub(super) async fn ended(&self) -> String {
+    /// Waits for its end, and answers why. Waiting does not keep it alive.
+    pub fn ended(&self) -> impl Future<Output = String> + use<> {
         let mut end = self.end.clone();
-        let reason = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
-        reason.unwrap_or_else(|| "nobody saw it end".to_owned())
+        async move {
+            let reason = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+            reason.unwrap_or_else(|| "nobody saw it end".to_owned())
+        }
+    }
+
+    /// The system's number for it.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        lock(&self.killer.0).id()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The supervision tree as rows: what is folded, found and first.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use serde::Deserialize;
@@ -22,6 +22,10 @@ pub(super) struct Actor {
     pub(super) handled: Vec<HandledKind>,
     pub(super) failures: Vec<Failure>,
     pub(super) children: Vec<Actor>,
+    pub(super) callers: BTreeMap<String, u64>,
+    pub(super) pid: Option<u32>,
+    /// Shown as children, see [`adopt_processes`].
+    processes: Vec<Actor>,
 }
 
 /// Messages of one kind.
@@ -97,7 +101,8 @@ pub(super) struct Tree {
 
 impl Tree {
     /// Takes the actors as they are now, `elapsed` after the last time.
-    pub(super) fn update(&mut self, actors: Vec<Actor>, elapsed: Duration) {
+    pub(super) fn update(&mut self, mut actors: Vec<Actor>, elapsed: Duration) {
+        adopt_processes(&mut actors);
         let before = counts(&self.actors);
         let now = counts(&actors);
         let is_known = !before.is_empty();
@@ -154,6 +159,14 @@ impl Tree {
     fn is_found(&self, actor: &Actor) -> bool {
         actor.name.to_lowercase().contains(&self.search)
             || actor.children.iter().any(|it| self.is_found(it))
+    }
+}
+
+/// Makes the engines of each actor its children.
+fn adopt_processes(actors: &mut [Actor]) {
+    for actor in actors {
+        actor.children.append(&mut actor.processes);
+        adopt_processes(&mut actor.children);
     }
 }
 

@@ -282,6 +282,10 @@ fn details(actor: &Actor) -> Text<'static> {
     let name = printable::line(&actor.name);
     let title = format!("{name}: started {} times, handles {now} now", actor.incarnation);
     let mut lines = vec![Line::raw(""), Line::styled(title, BOLD)];
+    lines.extend(actor.pid.map(|pid| Line::raw(format!("  process {pid}"))));
+    for (caller, calls) in &actor.callers {
+        lines.push(Line::raw(format!("  {} waits for it ({calls})", printable::line(caller))));
+    }
     for failure in &actor.failures {
         let at = clock(failure.at_ms);
         let reason = printable::line(&format!("{}: {}", failure.class, failure.reason));
@@ -393,10 +397,11 @@ fn draw_dialog(frame: &mut Frame<'_>, app: &App) {
         Dialog::Help => (" Keys ", HELP.to_owned()),
         Dialog::Fail(actor) => {
             let actor = printable::line(actor);
+            let who = if actor.contains(':') { "the next request" } else { "its supervisor" };
             (
                 " Make it fail? ",
                 format!(
-                    "{actor} fails, and its supervisor starts it again.\n\ny: do it    any other key: leave it"
+                    "{actor} fails, and {who} starts it again.\n\ny: do it    any other key: leave it"
                 ),
             )
         }

@@ -1,5 +1,5 @@
 // The supervision tree as it lives: each actor, what becomes of it, and a way to make it fail.
-import { html, useEffect, useState } from "./preact.js";
+import { Component, html, useEffect, useRef, useState } from "./preact.js";
 import { act, listen, shared, useNode } from "./node.js";
 import { Dot, Facts, Problem, clock, span } from "./words.js";
 
@@ -18,8 +18,11 @@ const Handled = ({ kinds }) => html`<table class="handled">
   </tr>`)}</tbody>
 </table>`;
 
+/** Pairs of an actor and a number of calls, in words. */
+const calls = (pairs) => pairs.map(([name, count]) => `${name} (${count})`).join(", ");
+
 /** What there is to know of an actor, and the button that breaks it. */
-function Details({ actor }) {
+function Details({ actor, isEngine, waitsFor }) {
   const [error, setError] = useState(null);
   const path = `/api/v1/actors/${encodeURIComponent(actor.name)}/stop`;
   const fail = () => act("POST", path, {}).then(() => setError(null), setError);
@@ -27,12 +30,17 @@ function Details({ actor }) {
   return html`
     <${Facts} of=${[
       ["Handles now", actor.handling ?? "nothing"],
+      ["Waits for", calls(waitsFor)],
+      ["Waiting for it", calls(Object.entries(actor.callers))],
+      ["Process", actor.pid],
       ["Starts", actor.incarnation],
       ["Queue", `${actor.queue_depth} of ${actor.queue_depth_max}`],
       ["Last failures", failures.length ? failures : "none"],
     ]} />
     ${actor.handled.length > 0 && html`<${Handled} kinds=${actor.handled} />`}
-    <p class="quiet">${actor.critical
+    <p class="quiet">${isEngine
+      ? "This process runs a model. The next request starts it again; answers of which nobody has seen text are made anew."
+      : actor.critical
       ? "The node needs this actor. It is started again at once; only if it fails many times in a short while, the node ends."
       : "It is started again at once. The node goes on without it."}</p>
     <p class="actions"><button class="danger" onClick=${fail}>Make it fail</button></p>
@@ -43,59 +51,110 @@ function Details({ actor }) {
 const folded = shared([]);
 const fold = (name) => folded.set(folded.get().includes(name) ? folded.get().filter((it) => it !== name) : [...folded.get(), name]);
 
-function Actor({ actor, depth, isFolded }) {
-  const { name, state, incarnation, uptime_seconds: uptime } = actor;
-  const [isOpen, setOpen] = useState(false);
-  return html`<li class="depth-${depth}">
-    ${actor.children.length > 0 && html`<button class="fold" aria-expanded=${!isFolded} aria-label="Members of ${name}" onClick=${() => fold(name)} />`}
-    <details onToggle=${(event) => setOpen(event.target.open)}>
-      <summary>
-        <!-- Each incarnation has an element of its own, which lights up if it is new. -->
-        <span class=${incarnation > 1 && uptime < 3 ? "name reborn" : "name"} key=${incarnation}><${Dot} state=${COLOURS[state] ?? "warn"} />${name}</span>
-        <span>${state}</span>
-        <span class="number">${actor.queue_depth}</span>
-        <span class="number">${actor.restarts || ""}</span>
-        <span class="number">${uptime != null && span(uptime)}</span>
-      </summary>
-      ${isOpen && html`<${Details} actor=${actor} />`}
-    </details>
-  </li>`;
+/** Time for one message: mostly microseconds. */
+const each = (seconds) => (seconds < 0.001 ? `${Math.round(seconds * 1e6)} \u00b5s` : span(seconds));
+
+/** What a row shows behind the name and the state. */
+const figures = ({ actor, rate, seconds }) => [
+  actor.queue_depth,
+  rate ? rate.toFixed(rate < 10 ? 1 : 0) : "",
+  seconds ? each(seconds) : "",
+  actor.restarts || "",
+  actor.uptime_seconds == null ? "" : span(actor.uptime_seconds),
+];
+
+class Actor extends Component {
+  // Of thousands of rows few change in a second.
+  shouldComponentUpdate(next, { isOpen }) {
+    const shown = (row) => [row.actor.state, row.actor.children.length, row.isFolded, ...figures(row)].join();
+    return isOpen || this.state.isOpen || shown(next) !== shown(this.props);
+  }
+
+  render(row, { isOpen }) {
+    const { actor, above, isFolded, isEngine, all } = row;
+    const { name, state, incarnation, uptime_seconds: uptime } = actor;
+    const waitsFor = () => all.filter((it) => it.actor.callers[name]).map((it) => [it.actor.name, it.actor.callers[name]]);
+    return html`<li class="depth-${above.length}">
+      ${actor.children.length > 0 && html`<button class="fold" aria-expanded=${!isFolded} aria-label="Members of ${name}" onClick=${() => fold(name)} />`}
+      <details onToggle=${(event) => this.setState({ isOpen: event.target.open })}>
+        <summary>
+          <!-- Each incarnation has an element of its own, which lights up if it is new. -->
+          <span class=${incarnation > 1 && uptime < 3 ? "name reborn" : "name"} key=${incarnation}><${Dot} state=${COLOURS[state] ?? "warn"} />${name.slice(name.indexOf(":") + 1)}</span>
+          <span>${state}</span>
+          ${figures(row).map((figure) => html`<span class="number">${figure}</span>`)}
+        </summary>
+        ${isOpen && html`<${Details} actor=${actor} isEngine=${isEngine} waitsFor=${waitsFor()} />`}
+      </details>
+    </li>`;
+  }
 }
 
-/** Actors in start order, each with how far below the root it is, without the members of folded groups. */
-const flat = (actors, hidden, depth = 0) => actors.flatMap((actor) => {
-  const isFolded = hidden.includes(actor.name);
-  return [{ actor, depth, isFolded }, ...(isFolded ? [] : flat(actor.children, hidden, depth + 1))];
-});
+/** Actors in start order and behind each its engines, with the names of the groups `above` them. */
+const flat = (actors, above = [], isEngine = false) => actors.flatMap((actor) => [
+  { actor, above, isEngine },
+  ...flat(actor.children, [...above, actor.name]),
+  ...flat(actor.processes, [...above, actor.name], true),
+]);
 
-/** How long the node took to answer lately, and where it did not: what a failure costs others. */
+/** The rows of a tree, each with its messages a second since the tree before and the `seconds` that the latest took. */
+function useRows(tree) {
+  const last = useRef({ rows: [] });
+  if (tree && tree !== last.current.tree) {
+    const at = performance.now();
+    const known = new Map(last.current.rows.map((row) => [row.actor.name, row]));
+    const rows = flat(tree.actors).map((row) => {
+      const [count, time] = ["count", "seconds"].map((key) => row.actor.handled.reduce((sum, it) => sum + it[key], 0));
+      const before = known.get(row.actor.name);
+      // A new incarnation counts from zero.
+      const from = before?.actor.incarnation === row.actor.incarnation && before.count <= count ? before : { count: 0, time: 0 };
+      const more = count - from.count;
+      const rate = before ? 1000 * more / (at - last.current.at) : 0;
+      return { ...row, count, time, rate, seconds: more ? (time - from.time) / more : from.seconds };
+    });
+    last.current = { tree, at, rows };
+  }
+  return last.current.rows;
+}
+
+/** What a failure costs others: requests of all callers second by second, and those that failed. */
 const PULSES = 60;
 function Pulse() {
-  const { data, error, ms } = useNode("/api/v1/status", 1);
+  const { data, error, ms } = useNode("/api/v1/health", 1);
   const [pulses, setPulses] = useState([]);
   useEffect(() => {
-    if (data || error) setPulses((before) => [...before, error ? null : ms].slice(-PULSES));
+    if (!data && !error) return;
+    // A node that cannot serve says why with the keys of one that can.
+    const health = error ? error.body : data;
+    setPulses((before) => {
+      const at = performance.now();
+      const last = before.at(-1);
+      const more = (key) => Math.max(0, health?.[key] - last?.health?.[key]) || 0;
+      const rate = last ? 1000 * more("requests_served") / (at - last.at) : 0;
+      return [...before, { at, health, rate, failed: more("requests_failed") || Number(Boolean(error)) }].slice(-PULSES);
+    });
   }, [data, error]);
-  const failed = pulses.filter((it) => it == null).length;
+  const most = Math.max(10, ...pulses.map((it) => it.rate));
   return html`<div class="pulse">
     <p>
-      <span><strong>${data?.requests_served.toLocaleString()}</strong> requests answered</span>
-      <span>the last one in <strong>${ms?.toFixed(0)} ms</strong></span>
-      <span><strong>${failed}</strong> without an answer in the last minute</span>
+      <span><strong>${pulses.at(-1)?.rate.toFixed(0)}</strong> requests a second</span>
+      <span><strong>${pulses.reduce((sum, it) => sum + it.failed, 0)}</strong> failed in the last minute</span>
+      ${ms != null && html`<span>answers this page in <strong>${ms.toFixed(0)} ms</strong></span>`}
     </p>
     <svg viewBox="0 0 ${PULSES} 12" preserveAspectRatio="none" aria-hidden="true">
-      ${pulses.map((it, at) => {
-        const height = it == null ? 12 : Math.min(12, 1 + 3 * Math.log10(1 + it));
-        return html`<rect class=${it == null ? "bad" : ""} x=${PULSES - pulses.length + at + 0.15} y=${12 - height} width="0.7" height=${height} />`;
+      ${pulses.map(({ rate, failed }, at) => {
+        const height = failed ? 12 : 12 * rate / most;
+        return html`<rect class=${failed ? "bad" : ""} x=${PULSES - pulses.length + at + 0.15} y=${12 - height} width="0.7" height=${height} />`;
       })}
     </svg>
   </div>`;
 }
 
 export function Actors() {
-  const { data, error } = useNode("/api/v1/actors", 2, "actors");
+  const { data, error } = useNode("/api/v1/actors", 1, "actors");
   const events = happened.use();
   const hidden = folded.use();
+  const rows = useRows(data);
+  const shown = rows.filter((row) => !row.above.some((name) => hidden.includes(name)));
   return html`<section>
     <h1>Actors</h1>
     <p>Each part of the node is an actor. When one fails, its supervisor starts it again. Open one and try it.</p>
@@ -103,9 +162,9 @@ export function Actors() {
     <${Problem} error=${error} />
     <div class="columns">
       <div>
-        <p class="heads" aria-hidden="true"><span>Name</span><span>State</span><span>Queue</span><span>Restarts</span><span>Up</span></p>
+        <p class="heads" aria-hidden="true"><span>Name</span><span>State</span><span>Queue</span><span>Msgs/s</span><span>Latency</span><span>Restarts</span><span>Up</span></p>
         <ul class="tree">
-          ${flat(data?.actors ?? [], hidden).map((row) => html`<${Actor} key=${row.actor.name} ...${row} />`)}
+          ${shown.map((row) => html`<${Actor} key=${row.actor.name} ...${row} all=${rows} isFolded=${hidden.includes(row.actor.name)} />`)}
         </ul>
       </div>
       <aside>

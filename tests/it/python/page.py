@@ -119,7 +119,55 @@ def actors(page: Page, token: str) -> None:
     identity = page.locator(".tree li", has_text="identity")
     expect(identity.locator("summary")).to_contain_text("running")
     expect(identity).to_contain_text("error: injected: error")
+    page.evaluate("fetch('/api/v1/status')")  # Which asks it.
     expect(identity.locator(".handled")).to_be_visible()
+
+
+def engine(page: Page, url: str) -> None:
+    """An engine is killed, and the next request brings it back."""
+    page.get_by_role("button", name="Members of inference").click()
+    page.locator("summary", has_text="identity").click()
+    fail(page, "bizra-demo")
+    row = page.locator(".tree li", has_text="bizra-demo")
+    expect(row.locator("summary")).to_contain_text("stopped")
+    expect(row).to_contain_text("signal: 9")
+    assert page.request.post(f"{url}/api/v1/inference/generate", data={"prompt": "Rain", "max_tokens": 2}).ok
+    expect(row.locator("summary")).to_contain_text("running")
+
+
+# Scrolls down a screen in three frames, and answers the milliseconds of each.
+SCROLL = """async (box) => {
+  const times = [];
+  const frame = () => new Promise(requestAnimationFrame);
+  for (let before = await frame(); times.length < 180;) {
+    box.scrollBy(0, getComputedStyle(box).flexDirection === "column-reverse" ? -300 : 300);
+    const now = await frame();
+    times.push(now - before);
+    before = now;
+  }
+  return box.scrollTop ? times.sort((a, b) => a - b) : null;
+}"""
+
+
+def crowds(browser: Browser, url: str, errors: list[str]) -> None:
+    """2,000 actors and 10,000 messages can be scrolled. How smoothly is printed, since machines differ."""
+    page = opened(browser, url, errors, viewport=WIDE)
+    one = page.request.get(f"{url}/api/v1/actors").json()["actors"][0]
+    tree = [one | {"name": f"actor-{at}", "callers": {"actor-1999": 3} if at == 7 else {}} for at in range(2000)]
+    body = json.dumps({"actors": tree})
+    page.route("**/api/v1/actors", lambda it: it.fulfill(content_type="application/json", body=body))
+    said = [{"role": ["user", "assistant"][at % 2], "text": f"Message {at}"} for at in range(10_000)]
+    page.evaluate("said => sessionStorage.setItem('bizra-talk', said)", json.dumps(said))
+    page.reload()
+    for view, box, last in [("talk", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
+        page.goto(f"{url}/#{view}")
+        expect(page.locator("main")).to_contain_text(last)
+        times = page.locator(box).evaluate(SCROLL)
+        print(f"{view}: frames of {times[90]:.0f} ms, 95 % within {times[171]:.0f}, the longest {times[-1]:.0f}")
+    page.locator("summary").last.dispatch_event("click")
+    expect(page.locator(".tree .facts")).to_contain_text("Waits foractor-7 (3)")
+    page.unroute_all(behavior="ignoreErrors")
+    page.close()
 
 
 def looks(browser: Browser, url: str, errors: list[str]) -> None:
@@ -144,9 +192,12 @@ def test(browser: Browser, url: str, token: str) -> None:
     assert not errors, errors
     pictures(page)
     actors(page, token)
+    engine(page, url)
     # The browser itself tells of each answer that is an error.
     assert all("401" in error or "400" in error for error in errors), errors
-    looks(browser, url, errors := [])
+    page.close()
+    crowds(browser, url, errors := [])
+    looks(browser, url, errors)
     assert not errors, errors
 
 

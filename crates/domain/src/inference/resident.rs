@@ -58,6 +58,11 @@ impl<K: Ord + Clone> Residents<K> {
         true
     }
 
+    /// How many use a model now.
+    pub fn users(&self, key: &K) -> usize {
+        self.models.get(key).map_or(0, |model| model.users)
+    }
+
     /// Whether a model of so many bytes could be here if it were alone.
     ///
     /// # Errors

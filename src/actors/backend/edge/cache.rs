@@ -8,6 +8,8 @@ use std::{fs, io};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
+use crate::actor::ChildProcesses;
+use crate::actors::backend::edge::history::EngineHistory;
 use crate::actors::backend::edge::{NAME, decides};
 use crate::adapters::edge::built_in::BuiltInEngine;
 use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels, Peek, Stamp};
@@ -20,6 +22,7 @@ use crate::adapters::models::{Hold, hold};
 use crate::config::Speculation;
 use crate::domain::inference::resident::{NoMemory, Residents};
 use crate::domain::inference::{BackendError, InferenceRequest};
+use crate::messages::supervisor::ActorInfo;
 
 /// What was seen of files counts for so long, unless their folder changes or a model is asked for that
 /// was not seen.
@@ -61,6 +64,8 @@ struct CacheState {
     folder: Option<Stamp>,
     residents: Residents<ModelKey>,
     loads: BTreeMap<ModelKey, watch::Sender<Load>>,
+    /// Of each model in `loads`, over the restarts of its engine.
+    histories: BTreeMap<ModelKey, EngineHistory>,
     /// Keeps the files of models in memory from being removed from the model store.
     holds: BTreeMap<ModelKey, Hold>,
     /// When and why models could not be loaded the last time, until they are.
@@ -126,7 +131,16 @@ pub(super) enum ModelState {
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) model: LoadedModel,
-    _held: ModelUse,
+    held: ModelUse,
+}
+
+impl Lease {
+    /// Counts an answer of its engine that took so long.
+    pub(super) fn count_answer(&self, time: Duration) {
+        if let Some(history) = self.held.cache.state().histories.get(&self.held.key) {
+            history.answered(time);
+        }
+    }
 }
 
 /// Ends the use when it is dropped.
@@ -160,6 +174,7 @@ impl ModelCache {
             folder: None,
             residents: Residents::new(memory_bytes),
             loads: BTreeMap::new(),
+            histories: BTreeMap::new(),
             holds: BTreeMap::new(),
             broken: BTreeMap::new(),
             digests: BTreeMap::new(),
@@ -191,15 +206,6 @@ impl ModelCache {
                 Err(error) => warn!(actor = NAME, %error, "no model, the node serves without"),
             }
         });
-    }
-
-    /// Kills every engine, as a crash would.
-    pub(super) fn kill_engines(&self) {
-        for load in self.state().loads.values() {
-            if let Load::Ready(model) = &*load.borrow() {
-                model.engine.process().kill();
-            }
-        }
     }
 
     /// All models, the default first, and where each stands.
@@ -306,7 +312,7 @@ impl ModelCache {
         let held = ModelUse { cache: Arc::clone(self), key };
         let ended = load.wait_for(|load| !matches!(load, Load::Loading)).await;
         match ended.as_deref() {
-            Ok(Load::Ready(model)) => Ok(Lease { model: model.clone(), _held: held }),
+            Ok(Load::Ready(model)) => Ok(Lease { model: model.clone(), held }),
             Ok(Load::Broken(reason)) => Err(BackendError::Unavailable(reason.clone())),
             _ => Err(BackendError::Unavailable(format!("model {} was not loaded", seen.name))),
         }
@@ -339,6 +345,11 @@ impl ModelCache {
                 let load = watch::Sender::new(Load::Loading);
                 let receiver = load.subscribe();
                 state.loads.insert(key.clone(), load);
+                state
+                    .histories
+                    .entry(key.clone())
+                    .or_insert_with(|| EngineHistory::new(seen))
+                    .starts();
                 (receiver, true)
             }
         };
@@ -474,6 +485,9 @@ impl ModelCache {
                 if seen.name == DEMO_NAME && key.stamp.is_none() {
                     info!("the model is {DEMO_NOTE}");
                 }
+                if let Some(history) = state.histories.get(&key) {
+                    history.runs(engine.process());
+                }
                 let model = LoadedModel { engine, digest: digest.digest.clone() };
                 if let Some(stamp) = digest.stamp {
                     state.digests.insert(stamp, digest);
@@ -489,6 +503,7 @@ impl ModelCache {
             Err(reason) => {
                 warn!(actor = NAME, model = seen.name, reason, "model not loaded");
                 state.residents.remove(&key);
+                state.histories.remove(&key);
                 if let Some(load) = state.loads.remove(&key) {
                     load.send_replace(Load::Broken(reason.clone()));
                 }
@@ -535,6 +550,26 @@ impl ModelCache {
     }
 }
 
+impl ChildProcesses for ModelCache {
+    fn list(&self) -> Vec<ActorInfo> {
+        let state = self.state();
+        let histories = state.histories.iter();
+        histories.map(|(key, it)| it.describe(state.residents.users(key), self.parallel)).collect()
+    }
+
+    fn kill(&self, name: Option<&str>) {
+        let state = self.state();
+        for (key, history) in &state.histories {
+            if name.is_none_or(|name| name == history.name().as_str())
+                && let Some(load) = state.loads.get(key)
+                && let Load::Ready(model) = &*load.borrow()
+            {
+                model.engine.process().kill();
+            }
+        }
+    }
+}
+
 /// What is said of a model that never fits.
 fn too_large(seen: &FoundModel, error: &NoMemory) -> String {
     let fix = "choose a smaller model or raise inference.edge.memory_bytes";
@@ -544,6 +579,7 @@ fn too_large(seen: &FoundModel, error: &NoMemory) -> String {
 impl CacheState {
     /// Takes a model out of memory, which ends its engine when the answer is dropped.
     fn unload(&mut self, key: ModelKey) -> Unloaded {
+        self.histories.remove(&key);
         Unloaded { _load: self.loads.remove(&key), _hold: self.holds.remove(&key), key }
     }
 

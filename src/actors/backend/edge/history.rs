@@ -1,0 +1,111 @@
+//! An engine as the supervision tree shows it: its starts, answers and failures.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::warn;
+
+use crate::actors::backend::edge::NAME;
+use crate::adapters::edge::catalogue::{EngineRole, FoundModel};
+use crate::adapters::edge::process::Process;
+use crate::clock;
+use crate::messages::addr::ActorName;
+use crate::messages::supervisor::{
+    ActorFailure, ActorInfo, ActorState, FAILURES_MAX, HandledMessages,
+};
+
+/// What became of the processes of one model, for as long as it is loaded.
+#[derive(Debug)]
+pub(super) struct EngineHistory {
+    name: ActorName,
+    /// Shared with the task that waits for the end of the process.
+    log: Arc<Mutex<EngineLog>>,
+}
+
+#[derive(Debug, Default)]
+struct EngineLog {
+    starts: u64,
+    is_starting: bool,
+    /// The number of the process that runs, and since when.
+    running: Option<(u32, Instant)>,
+    /// Answers of the last process, and their time in all.
+    answers: (u64, Duration),
+    failures: Vec<ActorFailure>,
+}
+
+impl EngineHistory {
+    pub(super) fn new(seen: &FoundModel) -> Self {
+        let role = match seen.role {
+            EngineRole::Main => "",
+            EngineRole::Logprobs => ":logprobs",
+            EngineRole::PromptLogprobs => ":echo",
+        };
+        Self { name: format!("{NAME}:{}{role}", seen.name).as_str().into(), log: Arc::default() }
+    }
+
+    pub(super) fn name(&self) -> &ActorName {
+        &self.name
+    }
+
+    /// A process is being started.
+    pub(super) fn starts(&self) {
+        let mut log = lock(&self.log);
+        log.starts += 1;
+        (log.is_starting, log.running, log.answers) = (true, None, Default::default());
+    }
+
+    /// It serves. Its end is a failure, unless this history was dropped with its model before.
+    pub(super) fn runs(&self, process: &Process) {
+        let (pid, ended) = (process.id(), process.ended());
+        let mut log = lock(&self.log);
+        (log.is_starting, log.running) = (false, Some((pid, Instant::now())));
+        let (name, log) = (self.name.clone(), Arc::downgrade(&self.log));
+        tokio::spawn(async move {
+            let text = ended.await;
+            let Some(log) = log.upgrade() else { return };
+            warn!(actor = NAME, engine = name.as_str(), end = text, "an engine ended");
+            let mut log = lock(&log);
+            log.running.take_if(|(running, _)| *running == pid);
+            log.failures.insert(0, ActorFailure { class: "exit", text, at_ms: clock::shown_ms() });
+            log.failures.truncate(FAILURES_MAX);
+        });
+    }
+
+    pub(super) fn answered(&self, time: Duration) {
+        let answers = &mut lock(&self.log).answers;
+        *answers = (answers.0 + 1, answers.1 + time);
+    }
+
+    /// How it stands while `waiting` requests use it, of `waiting_max` that may.
+    pub(super) fn describe(&self, waiting: usize, waiting_max: usize) -> ActorInfo {
+        let log = lock(&self.log);
+        let (kind, (count, time)) = ("generate", log.answers);
+        ActorInfo {
+            name: self.name.clone(),
+            state: match (log.running, log.is_starting) {
+                (Some(_), _) => ActorState::Running,
+                (None, true) if log.starts == 1 => ActorState::Starting,
+                (None, true) => ActorState::Restarting,
+                (None, false) => ActorState::Stopped,
+            },
+            incarnation: log.starts,
+            uptime: log.running.map(|(_, since)| since.elapsed()),
+            restarts: log.starts.saturating_sub(1),
+            waiting,
+            waiting_max,
+            handling: (log.running.is_some() && waiting > 0).then_some(kind),
+            handled: vec![HandledMessages { kind, count, time }],
+            is_critical: false,
+            failures: log.failures.clone(),
+            children: Vec::new(),
+            callers: BTreeMap::new(),
+            processes: Vec::new(),
+            pid: log.running.map(|(pid, _)| pid),
+        }
+    }
+}
+
+fn lock(log: &Mutex<EngineLog>) -> MutexGuard<'_, EngineLog> {
+    log.lock().unwrap_or_else(PoisonError::into_inner)
+}
