@@ -79,7 +79,7 @@ fn completion(prompt: String, tokens: i64) -> RawRequest {
     RawRequest { prompt, form, max_tokens, temperature, ..RawRequest::default() }
 }
 
-/// A file is written again with one change, and then the conversation goes on.
+/// A file is written again with one change, for which the node's engine speculates; then the conversation goes on.
 async fn agent(direct: &Way, node: &Way) -> Result<(), Failure> {
     let verbs = ["count", "sort", "load", "check", "merge"].iter().cycle();
     let nouns = [
@@ -116,6 +116,7 @@ async fn node(model: &Path, engine: Engine, data_dir: &Path) -> Result<Way, Fail
     let mut config = Config::default();
     config.node.data_dir = data_dir.join(format!("{engine:?}"));
     config.inference.edge.engine = engine;
+    config.inference.edge.speculation = Speculation::NgramMod;
     config.inference.edge.model = Some(model.to_owned());
     Ok(Way::Node(start_embedded(config).await?))
 }

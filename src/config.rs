@@ -377,12 +377,11 @@ pub struct EdgeConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Speculation {
-    /// Where the last 24 tokens stood before, it guesses what followed then. Of llama.cpp's ways this is the one
-    /// that costs nothing on new text.
+    /// It does not guess. A wrong guess costs time, so guessing is for those who have measured it.
     #[default]
-    NgramMod,
-    /// It does not guess.
     None,
+    /// Where the last 24 tokens stood before, it guesses what followed then.
+    NgramMod,
 }
 
 /// What computes with the models of the edge tier.

@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use crate::engines::{engines, send};
 use crate::live::{self, SECOND, config};
 use crate::python;
-use bizra_omega::config::{Config, Engine};
+use bizra_omega::config::{Config, Engine, Speculation};
 use bizra_omega::node::Node;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -333,6 +333,7 @@ async fn config_with_installed_engine(dir: &Path) -> (Config, Value) {
 async fn an_engine_that_is_installed_answers() {
     let dir = tempfile::tempdir().unwrap();
     let (mut config, engine) = config_with_installed_engine(dir.path()).await;
+    config.inference.edge.speculation = Speculation::NgramMod;
     config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
     let node = bizra_omega::node::start(config).await.unwrap();
     let body = json!({ "messages": chat(&["Hi"]), "max_tokens": 4, "temperature": 0 });
