@@ -41,15 +41,18 @@ impl RoundedVector {
     /// Numbers beyond the last 32 are left out.
     #[must_use]
     pub fn new(x: &[f32]) -> Self {
+        // Added to this, a small number is rounded to even and stands in the lowest bits. Unlike a call of the C
+        // library, that is done for several numbers at once.
+        const ROUNDER: f32 = 12_582_912.0;
         let round = |x: &[f32; GROUP]| {
             let highest = x.iter().fold(0.0, |highest: f32, x| highest.max(x.abs()));
             let factor = if highest > 0.0 { 127.0 / highest } else { 0.0 };
-            let quants = x.map(|x| (x * factor).round_ties_even() as i8);
+            let quants = x.map(|x| (x * factor + ROUNDER).to_bits() as i8);
             let scale = highest / 127.0;
             let sum = quants.iter().map(|quant| i32::from(*quant)).sum::<i32>();
             Group { quants, scale, sum: scale * sum as f32 }
         };
-        pulp::Arch::new().dispatch(|| Self(x.as_chunks().0.iter().map(round).collect()))
+        Self(x.as_chunks().0.iter().map(round).collect())
     }
 }
 
@@ -256,11 +259,21 @@ mod avx2 {
         }
     }
 
-    /// A number of 16 bits (IEEE 754 binary16, and no infinity): its exponent is 112 less in 32 bits.
+    /// A number of 16 bits (IEEE 754 binary16, and no infinity). Looked up, since computing it takes as long as the
+    /// 32 products that it scales.
     #[inline(always)]
     fn half(bytes: [u8; 2]) -> f32 {
-        let bits = u32::from(u16::from_le_bytes(bytes));
-        let number = f32::from_bits((bits & 0x8000) << 16 | (bits & 0x7fff) << 13);
-        number * f32::from_bits((127 + 112) << 23)
+        static NUMBERS: [f32; 1 << 16] = {
+            let mut numbers = [0.0; 1 << 16];
+            let mut bits = 0;
+            while bits < 1 << 16 {
+                let number = f32::from_bits((bits & 0x8000) << 16 | (bits & 0x7fff) << 13);
+                // Its exponent is 112 less in 32 bits.
+                numbers[bits as usize] = number * f32::from_bits((127 + 112) << 23);
+                bits += 1;
+            }
+            numbers
+        };
+        NUMBERS[usize::from(u16::from_le_bytes(bytes))]
     }
 }

@@ -1,12 +1,12 @@
 //! How many threads compute.
 //!
-//! candle reads the number from the environment, once, and its own guess is the machine's physical
+//! candle reads the number from the environment, and its own guess is the machine's physical
 //! cores: too many inside a container that may use only some of them, where its threads then wait
 //! for each other while none runs. Nothing in a running process can change the environment safely,
 //! so the program starts itself again with the right one.
 
 use std::io;
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 
 use candle_core::utils::barrier_pool;
 
@@ -16,7 +16,8 @@ const VARIABLES: [&str; 2] = ["RAYON_NUM_THREADS", "CANDLE_NUM_THREADS"];
 /// The number of threads that compute.
 #[must_use]
 pub fn threads() -> usize {
-    candle_core::utils::get_num_threads()
+    static THREADS: LazyLock<usize> = LazyLock::new(candle_core::utils::get_num_threads);
+    *THREADS
 }
 
 /// Does `work` for each of `parts`, by all threads that compute.
@@ -31,13 +32,14 @@ pub(super) fn share<T: Send>(parts: impl Iterator<Item = T>, work: impl Fn(T) + 
     });
 }
 
-/// What a program that computes is to be started with, if nothing says how many threads it has.
+/// What a program that computes is to be started with. It is always told its threads: otherwise candle counts the
+/// cores anew for each product, which takes longer than a small one (`findings/candle-counts-cores.sh`).
 pub(super) fn variables() -> Vec<(&'static str, String)> {
-    let is_set = VARIABLES.iter().any(|variable| std::env::var_os(variable).is_some());
+    let is_set = |variable: &&str| std::env::var_os(variable).is_some();
     let available = std::thread::available_parallelism().map_or(1, usize::from);
-    let wanted = wanted(0, is_set, threads(), available);
-    let with = |threads: usize| VARIABLES.map(|variable| (variable, threads.to_string())).to_vec();
-    wanted.map(with).unwrap_or_default()
+    let count =
+        wanted(0, VARIABLES.iter().any(is_set), threads(), available).unwrap_or_else(threads);
+    VARIABLES.into_iter().filter(|it| !is_set(it)).map(|it| (it, count.to_string())).collect()
 }
 
 /// Makes `configured` threads compute; 0 means as many as this process may use cores. Call it
