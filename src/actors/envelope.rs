@@ -25,7 +25,7 @@ use crate::domain::json::canonical;
 use crate::domain::profile::GateProfile;
 use crate::domain::reject::RejectCode;
 use crate::domain::replay::{Nonce, ReplayError, ReplayLimits, ReplayWindow};
-use crate::domain::tlog::{Checkpoint, InclusionProof, SignedCheckpoint, entry_of};
+use crate::domain::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
 use crate::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX, EnvelopeMsg};
 use crate::messages::event::Events;
@@ -180,10 +180,9 @@ impl EnvelopeService {
         };
         let is_large = weight_up_to(&draft.payload, LARGE_BYTES) >= LARGE_BYTES;
         let unsigned = compute(is_large, move || draft.prepare(&key)).await?;
-        let sealed = self.sign(unsigned, key, deadline).await?;
+        let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
         let id = sealed.id;
         let head = EnvelopeHead::of(&sealed).map_err(SealError::Unavailable)?;
-        let entry = entry_of(&sealed.json).map_err(unavailable)?;
         let appended = self.store.append_envelope(head, entry, sealed.to_bytes()).await;
         match appended.map_err(|error| match error {
             StoreError::DiskFull { .. } => SealError::Full(error.to_string()),
@@ -198,12 +197,13 @@ impl EnvelopeService {
         }
     }
 
+    /// The envelope, and its entry in the transparency log.
     async fn sign(
         &self,
         mut unsigned: Unsigned,
         mut key: PublicKey,
         deadline: Deadline,
-    ) -> Result<SealedEnvelope, SealError> {
+    ) -> Result<(SealedEnvelope, Hash), SealError> {
         for _ in 0..KEYS_MAX {
             let bytes = Bytes::copy_from_slice(unsigned.signing_bytes());
             let signed = self.identity.sign(deadline, KeyUse::Envelope, vec![bytes]).await;
@@ -212,7 +212,8 @@ impl EnvelopeService {
             let signed = signed.ok_or_else(|| unavailable("no signature was made"))?;
             if signed.public_key == key {
                 self.key.store(Some(Arc::new(key)));
-                return unsigned.finish(&signed);
+                let entry = unsigned.log_entry();
+                return Ok((unsigned.finish(&signed)?, entry));
             }
             key = signed.public_key;
             unsigned = unsigned.with_key(&key)?;

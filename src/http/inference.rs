@@ -1,5 +1,7 @@
 //! Prompts and their answers.
 
+use std::sync::Arc;
+
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
@@ -183,7 +185,7 @@ impl From<Finished> for GeneratedAnswer {
             ttft_ms: milliseconds(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
-            envelope: Value::clone(&answer.envelope.json),
+            envelope: Arc::unwrap_or_clone(answer.envelope.json),
         }
     }
 }

@@ -12,8 +12,9 @@ use serde_json::{Map, Value, json};
 use crate::bytes;
 use crate::digest::{Digest, domain_separated_digest};
 use crate::id::NodeId;
-use crate::identity::{PublicKey, Signed};
+use crate::identity::{KeyUse, PublicKey, Signed};
 use crate::json::{JsonError, canonical, canonical_within};
+use crate::tlog::Hash;
 
 pub mod log;
 pub mod verify;
@@ -135,12 +136,10 @@ impl EnvelopeDraft {
         let timestamp = timestamp_text(self.timestamp_ms).ok_or_else(|| {
             invalid(format!("time {} ms is not representable", self.timestamp_ms))
         })?;
-        let payload = bounded("payload", &self.payload, PAYLOAD_BYTES_MAX)?;
-        if let Some(gates) = &self.gates {
-            if !gates.is_object() {
-                return Err(invalid("gates is not an object".to_owned()));
-            }
-            bounded("gates", gates, GATES_BYTES_MAX)?;
+        let payload = canonical(&self.payload).map_err(|error| unfit("payload", error))?;
+        bounded("payload", &payload, PAYLOAD_BYTES_MAX)?;
+        if self.gates.as_ref().is_some_and(|gates| !gates.is_object()) {
+            return Err(invalid("gates is not an object".to_owned()));
         }
         let header = SignedHeader {
             id: self.id,
@@ -185,9 +184,10 @@ impl SignedHeader {
         out.extend_from_slice(b",\"content_hash\":");
         quoted(&mut out, &[&self.content_hash.to_hex()]);
         out.extend_from_slice(b",\"gates\":");
-        // The gates lie one level deeper here than when they were measured.
+        let before = out.len();
         canonical_within(self.gates.as_ref().unwrap_or(&Value::Null), 1, &mut out)
             .map_err(|error| unfit("gates", error))?;
+        bounded("gates", &out[before..], GATES_BYTES_MAX)?;
         out.extend_from_slice(b",\"id\":");
         quoted(&mut out, &[ID_PREFIX, &bytes::to_hex(&self.id.0)]);
         out.extend_from_slice(b",\"provenance\":[");
@@ -256,9 +256,14 @@ pub struct Unsigned {
 }
 
 impl Unsigned {
-    /// The canonical header, to be signed with [`KeyUse::Envelope`](super::identity::KeyUse).
+    /// The canonical header, to be signed with [`KeyUse::Envelope`].
     pub fn signing_bytes(&self) -> &[u8] {
         &self.signing_bytes
+    }
+
+    /// Its entry in the transparency log: what [`entry_of`](crate::tlog::entry_of) finds of it once it is signed.
+    pub fn log_entry(&self) -> Hash {
+        KeyUse::Envelope.signed_sha256(&self.signing_bytes)
     }
 
     /// Names another key in the header, whose signature it then needs.
@@ -300,7 +305,8 @@ pub struct SealedEnvelope {
 impl SealedEnvelope {
     /// The whole object in one line of JSON.
     pub fn to_bytes(&self) -> Vec<u8> {
-        self.json.to_string().into_bytes()
+        // A JSON value is always written.
+        serde_json::to_vec(&*self.json).unwrap_or_default()
     }
 
     /// Reads back what [`SealedEnvelope::to_bytes`] wrote to a place that is trusted: nothing is verified.
@@ -353,12 +359,11 @@ fn unfit(name: &str, error: JsonError) -> SealError {
     SealError::Invalid(format!("{name}: {error}"))
 }
 
-fn bounded(name: &str, value: &Value, bytes_max: usize) -> Result<Vec<u8>, SealError> {
-    let bytes = canonical(value).map_err(|error| unfit(name, error))?;
+fn bounded(name: &str, bytes: &[u8], bytes_max: usize) -> Result<(), SealError> {
     if bytes.len() > bytes_max {
         return Err(invalid(format!("{name} has {} bytes, at most {bytes_max}", bytes.len())));
     }
-    Ok(bytes)
+    Ok(())
 }
 
 /// RFC 3339 in UTC with milliseconds: one time has one spelling, 24 characters long.

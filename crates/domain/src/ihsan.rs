@@ -242,14 +242,16 @@ impl Assessment {
             dimensions.insert(dimension.as_str().into(), entry);
         }
         let unverified: Vec<&str> = self.unverified().map(Dimension::as_str).collect();
-        json!({
+        let mut json = json!({
             "scorer": SCORER,
             "version": VERSION,
             "score": self.score(),
             "coverage": self.coverage(),
             "unverified": unverified,
-            "dimensions": dimensions,
-        })
+        });
+        // Moved in; `json!` would copy it.
+        json["dimensions"] = dimensions.into();
+        json
     }
 
     fn verified(&self) -> impl Iterator<Item = (Dimension, Score)> + '_ {

@@ -5,11 +5,10 @@
 //! they share, which makes it a quarter of what it was.
 
 use std::io::{self, Read, Write};
-use std::sync::LazyLock;
 
-use flate2::Compression;
-use flate2::read::DeflateDecoder;
-use flate2::write::DeflateEncoder;
+use flate2::bufread::ZlibDecoder;
+use flate2::write::ZlibEncoder;
+use flate2::{Compress, Compression, Decompress};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use redb::{TableError, WriteTransaction};
 
@@ -136,33 +135,22 @@ fn time_of(entry: &[u8]) -> i64 {
 /// never changes; a better one would be another format.
 const COMMON: &[u8] = include_bytes!("common.txt");
 
-/// [`COMMON`], compressed: what comes before each entry for whoever reads it.
-static COMMON_PACKED: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
-    // Into memory, which does not fail.
-    let _ = encoder.write_all(COMMON).and_then(|()| encoder.flush());
-    std::mem::take(encoder.get_mut())
-});
-
-/// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) as what follows on [`COMMON`].
+/// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) with [`COMMON`] as its dictionary.
 fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
-    let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
-    encoder.write_all(COMMON)?;
-    // Whole bytes, so that the rest can stand alone.
-    encoder.flush()?;
-    encoder.get_mut().clear();
-    encoder.get_mut().extend(logged_ms.to_be_bytes());
+    let mut deflate = Compress::new(Compression::new(3), false);
+    deflate.set_dictionary(COMMON)?;
+    let mut encoder = ZlibEncoder::new_with_compress(logged_ms.to_be_bytes().to_vec(), deflate);
     encoder.write_all(json)?;
     encoder.finish()
 }
 
 fn unpacked(entry: &[u8]) -> io::Result<Vec<u8>> {
-    let packed = COMMON_PACKED.chain(entry.get(TIME_BYTES..).unwrap_or_default());
-    let mut decoder = DeflateDecoder::new(packed);
-    let bytes_max = (COMMON.len() + ENVELOPE_BYTES_MAX) as u64;
+    let mut inflate = Decompress::new(false);
+    inflate.set_dictionary(COMMON)?;
+    let packed = entry.get(TIME_BYTES..).unwrap_or_default();
+    let decoder = ZlibDecoder::new_with_decompress(packed, inflate);
     let mut json = Vec::new();
-    io::copy(&mut decoder.by_ref().take(COMMON.len() as u64), &mut io::sink())?;
-    decoder.take(bytes_max).read_to_end(&mut json)?;
+    decoder.take((COMMON.len() + ENVELOPE_BYTES_MAX) as u64).read_to_end(&mut json)?;
     Ok(json)
 }
 
@@ -377,4 +365,22 @@ fn grow_some(db: &Database) -> Result<Result<bool, String>, redb::Error> {
     }
     write.commit()?;
     Ok(Ok(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use flate2::write::DeflateEncoder;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_that_was_compressed_behind_the_common_text_is_read() {
+        let json = [&COMMON[100..900], b"and something of its own"].concat();
+        // As earlier versions wrote it.
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(COMMON).and_then(|()| encoder.flush()).unwrap();
+        *encoder.get_mut() = vec![0; TIME_BYTES];
+        encoder.write_all(&json).unwrap();
+        assert_eq!(unpacked(&encoder.finish().unwrap()).unwrap(), json);
+    }
 }

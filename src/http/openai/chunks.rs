@@ -79,7 +79,11 @@ impl ResponseEncoder for ChunkEncoder {
     fn encode(&mut self, finished: Finished) -> Value {
         let mut parts = CompletionParts::from(finished);
         parts.text.insert_str(0, &self.prompt);
-        json!(whole(self.endpoint, parts))
+        // Most of the answer, so it is moved in; `json!` would copy it.
+        let envelope = parts.proof.envelope.take();
+        let mut json = json!(whole(self.endpoint, parts));
+        json["bizra"]["envelope"] = envelope;
+        json
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {

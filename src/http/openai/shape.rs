@@ -228,7 +228,7 @@ pub(in crate::http) struct OpenAiProof {
     envelope_id: String,
     /// The proof itself.
     #[schema(value_type = EnvelopeSchema)]
-    envelope: Value,
+    pub(super) envelope: Value,
 }
 
 /// The parts of an answer, for whoever puts them together.

@@ -148,7 +148,7 @@ impl Receipt {
 
 fn verdict_json(verdict: &GateVerdict) -> Value {
     let (scorer, version) = verdict.scorer().unzip();
-    json!({
+    let mut json = json!({
         "gate": verdict.gate.as_str(),
         "passed": verdict.passed,
         "code": verdict.code.map(RejectCode::as_str),
@@ -158,8 +158,10 @@ fn verdict_json(verdict: &GateVerdict) -> Value {
         "enforcement": verdict.enforcement.as_str(),
         "scorer": scorer,
         "version": version,
-        "evidence": verdict.evidence.as_ref().map(GateEvidence::to_json),
-    })
+    });
+    // Moved in; `json!` would copy it.
+    json["evidence"] = verdict.evidence.as_ref().map(GateEvidence::to_json).into();
+    json
 }
 
 /// Why a gate did not pass.
