@@ -237,12 +237,14 @@ async fn the_tree_shows_an_engine_who_waits_for_it_and_how_it_ended() {
     let name = name.as_str().unwrap();
     let stop = async |name: &str| client.post(&format!("/actors/{name}/stop"), &json!({})).await.0;
 
-    // Frozen, it keeps its callers waiting for as long as it takes to see them.
+    // Frozen, it keeps its callers waiting for ten seconds, until the node would replace it.
     send(Signal::STOP, &[pid.as_i64().unwrap() as i32]);
     let killed = async {
         let is_asked = |edge: &serde_json::Value| {
             edge["callers"]["inference-router"] == 1 && edge["processes"][0]["queue_depth"] == 1
         };
+        inference_when(&client, is_asked).await;
+        // A tree is not of one moment, so the next one counts.
         let [_, router] = inference_when(&client, is_asked).await;
         assert_eq!(router["callers"], json!({ "http": 1 }));
         assert_eq!(stop(name).await, 200);

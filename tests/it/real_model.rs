@@ -166,6 +166,8 @@ async fn an_engine_that_is_killed_is_hardly_noticed() {
         refused["error"]["message"].as_str().unwrap().contains("cannot be started"),
         "{refused}"
     );
+    let tree = live::Client::new(node.address(), dir.path()).get("/actors").await.1.to_string();
+    assert!(tree.contains("cannot be started") && tree.contains("signal: 9"), "{tree}");
     fs::rename(&away, &program).unwrap();
     let back = async {
         while content(&post(&chats, &question).await) != content(&theirs) {

@@ -64,7 +64,7 @@ struct CacheState {
     folder: Option<Stamp>,
     residents: Residents<ModelKey>,
     loads: BTreeMap<ModelKey, watch::Sender<Load>>,
-    /// Of each model in `loads`, over the restarts of its engine.
+    /// Of each model that is loaded or failed to, over the restarts of its engine.
     histories: BTreeMap<ModelKey, EngineHistory>,
     /// Keeps the files of models in memory from being removed from the model store.
     holds: BTreeMap<ModelKey, Hold>,
@@ -503,7 +503,9 @@ impl ModelCache {
             Err(reason) => {
                 warn!(actor = NAME, model = seen.name, reason, "model not loaded");
                 state.residents.remove(&key);
-                state.histories.remove(&key);
+                if let Some(history) = state.histories.get(&key) {
+                    history.did_not_start(&reason);
+                }
                 if let Some(load) = state.loads.remove(&key) {
                     load.send_replace(Load::Broken(reason.clone()));
                 }
@@ -559,9 +561,9 @@ impl ChildProcesses for ModelCache {
 
     fn kill(&self, name: Option<&str>) {
         let state = self.state();
-        for (key, history) in &state.histories {
-            if name.is_none_or(|name| name == history.name().as_str())
-                && let Some(load) = state.loads.get(key)
+        for (key, load) in &state.loads {
+            let its_name = state.histories.get(key).map(|history| history.name().as_str());
+            if (name.is_none() || name == its_name)
                 && let Load::Ready(model) = &*load.borrow()
             {
                 model.engine.process().kill();
@@ -590,6 +592,8 @@ impl CacheState {
         self.digests.retain(|stamp, _| is_there(stamp));
         let is_left = |key: &ModelKey| key.stamp.is_none_or(|stamp| is_there(&stamp));
         self.broken.retain(|key, _| is_left(key));
+        // Also of those still in use, whose names the files that replaced them may have.
+        self.histories.retain(|key, _| is_left(key));
         let gone = self.residents.evict(|key| !is_left(key));
         gone.into_iter().map(|key| self.unload(key)).collect()
     }

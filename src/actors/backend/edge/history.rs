@@ -15,7 +15,7 @@ use crate::messages::supervisor::{
     ActorFailure, ActorInfo, ActorState, FAILURES_MAX, HandledMessages,
 };
 
-/// What became of the processes of one model, for as long as it is loaded.
+/// What became of the processes of one model, until it is unloaded.
 #[derive(Debug)]
 pub(super) struct EngineHistory {
     name: ActorName,
@@ -32,6 +32,13 @@ struct EngineLog {
     /// Answers of the last process, and their time in all.
     answers: (u64, Duration),
     failures: Vec<ActorFailure>,
+}
+
+impl EngineLog {
+    fn failed(&mut self, class: &'static str, text: String) {
+        self.failures.insert(0, ActorFailure { class, text, at_ms: clock::shown_ms() });
+        self.failures.truncate(FAILURES_MAX);
+    }
 }
 
 impl EngineHistory {
@@ -67,9 +74,14 @@ impl EngineHistory {
             warn!(actor = NAME, engine = name.as_str(), end = text, "an engine ended");
             let mut log = lock(&log);
             log.running.take_if(|(running, _)| *running == pid);
-            log.failures.insert(0, ActorFailure { class: "exit", text, at_ms: clock::shown_ms() });
-            log.failures.truncate(FAILURES_MAX);
+            log.failed("exit", text);
         });
+    }
+
+    pub(super) fn did_not_start(&self, reason: &str) {
+        let mut log = lock(&self.log);
+        log.is_starting = false;
+        log.failed("start", reason.to_owned());
     }
 
     pub(super) fn answered(&self, time: Duration) {
