@@ -196,9 +196,9 @@ async fn run(
 fn note_fit(fit: Result<AnswerFit, impl Display>, temperature: f64, replay: &mut ReplayReport) {
     match fit {
         Ok(fit) => {
-            let AnswerFit { tokens, first_choices, mean_gap, largest_gap, deviation } = fit;
+            let AnswerFit { tokens, possible, mean_gap, largest_gap, deviation } = fit;
             let detail = format!(
-                "of {tokens} tokens {first_choices} are its first choice; mean gap {mean_gap:.3}, largest \
+                "of {tokens} tokens it could have chosen {possible}; mean gap {mean_gap:.3}, largest \
                  {largest_gap:.2}, deviation {deviation:.1}"
             );
             replay.note("text", fit.is_own(temperature), detail);

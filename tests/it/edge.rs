@@ -220,14 +220,22 @@ fn reading_an_answer_once_tells_whether_it_is_the_models_own() {
         fit.unwrap().is_own(temperature)
     };
     assert!(is_own(text.clone(), 0.0), "{text}");
-    let mut words: Vec<&str> = text.split(' ').collect();
-    let middle = words.len() / 2;
-    words[middle] = "Zebra";
-    assert!(!is_own(words.join(" "), 0.0), "one word was changed");
-    let drawn = Sampling { temperature: Some(1.5), seed: Some(1), ..Sampling::default() };
-    let drawn = InferenceRequest { sampling: drawn, ..asked.clone() };
-    let drawn = answer(&model, &drawn).unwrap().text;
-    assert!(!is_own(drawn, 0.0), "another temperature");
+    let edited = |text: &str| {
+        let mut words: Vec<&str> = text.split(' ').collect();
+        let middle = words.len() / 2;
+        words[middle] = "Zebra";
+        words.join(" ")
+    };
+    assert!(!is_own(edited(&text), 0.0), "one word was changed");
+    for (seed, temperature) in (1..=2).flat_map(|seed| [(seed, 0.7), (seed, 1.5)]) {
+        let drawn =
+            Sampling { temperature: Some(temperature), seed: Some(seed), ..Sampling::default() };
+        let drawn = InferenceRequest { sampling: drawn, ..asked.clone() };
+        let text = answer(&model, &drawn).unwrap().text;
+        assert!(is_own(text.clone(), temperature), "drawn at {temperature}: {text}");
+        assert!(!is_own(edited(&text), temperature), "one word was changed, at {temperature}");
+        assert!(!is_own(text, 0.0), "another temperature");
+    }
 }
 
 #[test]

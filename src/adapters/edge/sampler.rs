@@ -95,22 +95,24 @@ impl Sampler {
         let logits = self.penalised(logits).into_owned();
         self.note(&[token]);
         let (_, top) = highest(&logits)?;
-        let gap = f64::from(top - *logits.get(token as usize)?);
+        let logit = *logits.get(token as usize)?;
+        let below_top = f64::from(top - logit);
         let temperature = self.temperature();
         if temperature <= 0.0 {
-            return Some(TokenFit { gap, ..TokenFit::default() });
+            return Some(TokenFit { gap: below_top, ..TokenFit::default() });
         }
         let (weights, sum) = self.weights(&logits, top, temperature);
-        // Of one that was left out as well: rounding decides who is the last that is not.
-        let surprise = gap / temperature + sum.ln();
+        let least = weights.iter().map(|(token, _)| logits[*token as usize]).fold(top, f32::min);
+        // Of one that was not possible as well: rounding decides who is the last that is.
+        let surprise = below_top / temperature + sum.ln();
         let (mut expected, mut square) = (0.0, 0.0);
-        for (_, weight) in &weights {
+        for weight in weights.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0.0) {
             let surprise = (sum / weight).ln();
             expected += weight / sum * surprise;
             square += weight / sum * surprise * surprise;
         }
         Some(TokenFit {
-            gap,
+            gap: f64::from(least - logit).max(0.0),
             surprise,
             expected,
             variance: (square - expected * expected).max(0.0),
@@ -139,12 +141,12 @@ impl Sampler {
         Some(best)
     }
 
-    /// The tokens that are drawn from, each with its weight, and the sum of these; the best weighs 1.
+    /// The tokens that are drawn from, each with its weight, and the sum of these; the best weighs 1. As in
+    /// llama.cpp the temperature has no part in which they are, so that one check fits the answers of both engines.
     fn weights(&self, logits: &[f32], top: f32, temperature: f64) -> (Vec<(u32, f64)>, f64) {
         let Sampling { top_p, top_k, min_p, .. } = self.sampling;
-        // Relative to the highest, so that no exponential overflows. A temperature close to zero
-        // gives the best 1 and the others 0.
-        let weight = |logit: f32| (f64::from(logit - top) / temperature).exp();
+        // Relative to the highest, so that no exponential overflows.
+        let weight = |logit: f32| f64::from(logit - top).exp();
         let mut weights: Vec<(u32, f64)> =
             (0..).zip(logits).map(|(token, &logit)| (token, weight(logit))).collect();
         let top_k = top_k.unwrap_or(TOP_K_DEFAULT) as usize;
@@ -154,21 +156,23 @@ impl Sampler {
             // Which token a random number means depends on their order.
             weights.sort_unstable_by(heaviest_first);
         }
-        let mut sum: f64 = weights.iter().map(|(_, weight)| weight).sum();
+        let sum: f64 = weights.iter().map(|(_, weight)| weight).sum();
         let top_p = top_p.unwrap_or(TOP_P_DEFAULT);
         if top_p < 1.0 {
             // Tokens below this weigh less than the rest of the mass together, so they are outside
             // the nucleus, and few are left to sort.
             let least = (1.0 - top_p) * sum / weights.len() as f64;
             weights.retain(|(_, weight)| *weight >= least);
-            sum = keep_nucleus(&mut weights, top_p * sum);
+            keep_nucleus(&mut weights, top_p * sum);
         }
         let min_p = min_p.unwrap_or(MIN_P_DEFAULT);
         if min_p > 0.0 {
             let least = f64::from(top) + min_p.ln();
             weights.retain(|(token, _)| f64::from(logits[*token as usize]) >= least);
-            sum = weights.iter().map(|(_, weight)| weight).sum();
         }
+        // A temperature close to zero gives the best 1 and the others 0.
+        weights.iter_mut().for_each(|(_, weight)| *weight = weight.powf(temperature.recip()));
+        let sum = weights.iter().map(|(_, weight)| weight).sum();
         (weights, sum)
     }
 }
@@ -193,8 +197,8 @@ fn highest(logits: &[f32]) -> Option<(u32, f32)> {
 }
 
 /// Keeps the fewest tokens whose weights reach `mass` (nucleus sampling, Holtzman et al., 2020),
-/// the heaviest first, of equals the lowest id; returns their sum.
-fn keep_nucleus(weights: &mut Vec<(u32, f64)>, mass: f64) -> f64 {
+/// the heaviest first, of equals the lowest id.
+fn keep_nucleus(weights: &mut Vec<(u32, f64)>, mass: f64) {
     weights.sort_unstable_by(heaviest_first);
     let mut sum = 0.0;
     let mut kept = 0;
@@ -206,7 +210,6 @@ fn keep_nucleus(weights: &mut Vec<(u32, f64)>, mass: f64) -> f64 {
         }
     }
     weights.truncate(kept);
-    sum
 }
 
 #[cfg(test)]
@@ -272,6 +275,8 @@ mod tests {
         assert_eq!(counts_at(0.8)[0], 0);
         assert!(counts_at(0.8)[2] > 1500);
         assert!(counts_at(0.95)[0] > 200);
+        let hot = counts(sampler(2.0, Some(0.45), 7), &logits);
+        assert_eq!(hot[1], 4000, "the temperature has no part in it");
     }
 
     #[test]

@@ -36,9 +36,9 @@ const COUNTED_MAX: usize = 16;
 /// Longer proofs are not kept, in bytes.
 const EVIDENCE_BYTES_MAX: usize = 64 << 10;
 
-/// Whether an answer is the model's own; `None` if it is too short to tell.
+/// Whether an answer is the model's own, by all of it and not by one odd token; `None` if it is too short to tell.
 pub fn judge(fit: &AnswerFit, temperature: f64) -> Option<bool> {
-    (fit.tokens >= TOKENS_MIN).then(|| fit.is_own(temperature))
+    (fit.tokens >= TOKENS_MIN).then(|| fit.is_mostly_own(temperature))
 }
 
 /// What was found of one member's answers.
@@ -161,6 +161,19 @@ mod tests {
             at = next;
         }
         found
+    }
+
+    #[test]
+    fn one_odd_token_in_a_long_answer_is_not_held_against_a_member() {
+        let odd = AnswerFit {
+            tokens: 500,
+            possible: 499,
+            mean_gap: 0.02,
+            largest_gap: 10.0,
+            deviation: 0.0,
+        };
+        assert_eq!(judge(&odd, 0.0), Some(true));
+        assert_eq!(judge(&AnswerFit { possible: 350, mean_gap: 0.2, ..odd }, 0.0), Some(false));
     }
 
     #[test]
