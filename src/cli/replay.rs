@@ -256,7 +256,8 @@ pub(super) fn asked_in(text: &str) -> Result<AskedAgain, CliError> {
     }
     let messages = body["messages"].as_array();
     let messages = messages.ok_or_else(|| usage("it has neither prompt nor messages"))?;
-    let mut turns = Vec::with_capacity(messages.len());
+    // Anthropic's interface has the instructions beside the messages.
+    let mut turns = Vec::from_iter(text_of(&body["system"]).map(ChatTurn::system));
     for message in messages {
         let text = text_of(&message["content"]).ok_or_else(|| usage("a message has no text"))?;
         turns.push(match message["role"].as_str() {
@@ -291,6 +292,8 @@ mod tests {
     fn what_was_asked_is_read_from_either_kind_of_body() {
         let plain = asked_in(r#"{"prompt":"p","system":"s","max_tokens":3}"#).unwrap();
         assert_eq!((plain.prompt.as_str(), plain.system.as_deref()), ("p", Some("s")));
+        let beside = asked_in(r#"{"system":"s","messages":[{"role":"user","content":"p"}]}"#);
+        assert_eq!(beside.unwrap().system.as_deref(), Some("s"));
         let chat = asked_in(
             r#"{"messages":[{"role":"system","content":"s"},{"role":"user","content":"a"},
                 {"role":"assistant","content":"b"},

@@ -227,6 +227,11 @@ fn reading_an_answer_once_tells_whether_it_is_the_models_own() {
         words.join(" ")
     };
     assert!(!is_own(edited(&text), 0.0), "one word was changed");
+    let (before, word) = text.rsplit_once(' ').unwrap();
+    let stopped = InferenceRequest { stop: vec![word.to_owned()], ..asked.clone() };
+    let cut = ClaimedAnswer { text: format!("{before} "), is_ended: false };
+    let fit = check(&model, &stopped, &cut, GenerateLimits::default(), &|| false).unwrap();
+    assert!(fit.is_own(0.0), "a stop string left a part of the last token: {fit:?}");
     for (seed, temperature) in (1..=2).flat_map(|seed| [(seed, 0.7), (seed, 1.5)]) {
         let drawn =
             Sampling { temperature: Some(temperature), seed: Some(seed), ..Sampling::default() };

@@ -343,8 +343,12 @@ async fn an_engine_that_is_installed_answers() {
     let payload = &answer["bizra"]["envelope"]["payload"];
     assert_eq!(payload["engine"], format!("llama.cpp {}", engine["build"].as_str().unwrap()));
 
-    // A text that repeats itself is guessed, which must change neither it nor its probabilities.
     let url = format!("http://{}/v1/completions", node.address());
+    let seeded = json!({ "prompt": "The", "max_tokens": 8, "temperature": 1.5, "seed": u32::MAX });
+    let (first, again) = (post(&url, &seeded).await, post(&url, &seeded).await);
+    assert_eq!(first["choices"][0]["text"].as_str().unwrap(), again["choices"][0]["text"]);
+
+    // A text that repeats itself is guessed, which must change neither it nor its probabilities.
     let prompt = "A red fox ran over the hill, and a blue bird flew after it. ".repeat(8);
     let mut body = json!({ "prompt": prompt.trim_end(), "max_tokens": 60, "temperature": 0 });
     let guessed = post(&url, &body).await;

@@ -6,6 +6,9 @@ use crate::adapters::edge::sampler::Sampler;
 use crate::domain::inference::fit::{AnswerFit, ClaimedAnswer, TokenFit};
 use crate::domain::inference::{BackendError, InferenceRequest};
 
+/// A stop string may cut the last token, whose rest is then read as up to so many that the model never chose.
+const CUT_TOKENS: usize = 2;
+
 /// Reads `request` and `answer` as one text, and compares each token of the answer with what the model would have
 /// chosen there. Takes as long as reading a prompt of that length; blocks meanwhile.
 ///
@@ -57,6 +60,9 @@ pub fn check(
             None => {}
         })
         .map_err(pass_failed)?;
+    if !request.stop.is_empty() {
+        fits.truncate(fits.len().saturating_sub(CUT_TOKENS).max(1));
+    }
     let fits: Option<Vec<TokenFit>> = fits.into_iter().collect();
     let fits = fits.ok_or_else(|| failed("the model computes no numbers; it is broken"))?;
     Ok(AnswerFit::of(&fits))

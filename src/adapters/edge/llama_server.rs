@@ -308,6 +308,8 @@ impl LlamaServer {
             top_k: sampling.top_k.or(Some(TOP_K_DEFAULT)),
             top_p: sampling.top_p.or(Some(TOP_P_DEFAULT)),
             min_p: sampling.min_p.or(Some(MIN_P_DEFAULT)),
+            // Its seeds have 32 bits, and the highest stands for a random one.
+            seed: sampling.seed.map(|seed| seed % u64::from(u32::MAX)),
             ..sampling.clone()
         };
         let mut request = InferenceRequest { sampling, ..request.clone() };

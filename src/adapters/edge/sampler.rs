@@ -1,7 +1,6 @@
 //! Chooses the next token from a model's logits.
 //!
-//! The steps and their order are llama.cpp's: biases, penalties, `top_k`, `top_p`, `min_p`. Only the temperature
-//! comes before `top_p` and not after it, as in vLLM: what a seed chose once is chosen again.
+//! The steps and their order are llama.cpp's: biases, penalties, `top_k`, `top_p`, `min_p`, temperature.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
