@@ -207,7 +207,8 @@ async fn assemble<T>(
     });
 
     let edge_backend =
-        backend::edge::EdgeBackend::from_config(&config.inference.edge, data_dir.clone());
+        backend::edge::EdgeBackend::from_config(&config.inference.edge, data_dir.clone())
+            .publishing_to(&events);
     let parallel = edge_backend.parallel();
     let (edge_child, edge) =
         plan.worker(backend::edge::NAME, parallel, move || edge_backend.clone());

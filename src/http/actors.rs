@@ -208,7 +208,7 @@ pub(super) struct Stopped {
 /// Makes an actor fail.
 ///
 /// Its supervisor starts it again. Every kind but `error` is refused with 403 unless fault injection
-/// is enabled in the configuration (`chaos.enabled`). An engine's process is killed, whatever the kind.
+/// is enabled in the configuration (`chaos.enabled`). An engine's process is killed, and cannot be frozen.
 #[utoipa::path(
     post,
     path = "/api/v1/actors/{name}/stop",

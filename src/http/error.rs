@@ -427,7 +427,9 @@ impl From<InjectFaultError> for ApiError {
             InjectFaultError::NotRunning { .. } => {
                 Self::new(StatusCode::CONFLICT, "ACTOR_NOT_RUNNING", error.to_string())
             }
-            InjectFaultError::Unnoticed => Self::invalid("UNKNOWN_FAULT", error.to_string()),
+            InjectFaultError::Unnoticed | InjectFaultError::OnlyKilled => {
+                Self::invalid("UNKNOWN_FAULT", error.to_string())
+            }
         }
     }
 }

@@ -107,7 +107,7 @@ pub struct ActorInfo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InjectFaultError {
     /// There is no actor of that name.
-    #[error("no actor is called {0}")]
+    #[error("no actor is called {0}; `bizra actors` lists them")]
     Unknown(String),
     /// The actor, or the supervisor above it, is not there to fail.
     #[error("actor {name} does not answer; it is {}", state.as_str())]
@@ -120,6 +120,9 @@ pub enum InjectFaultError {
     /// Nobody watches the root.
     #[error("the root supervisor cannot be frozen: nobody above it would notice")]
     Unnoticed,
+    /// A process fails only by its end.
+    #[error("an engine can only be killed; to freeze it, send SIGSTOP to its process")]
+    OnlyKilled,
 }
 
 requests! {

@@ -74,7 +74,7 @@ impl Supervisor {
                     return;
                 }
                 if spec.name.as_str() != name {
-                    return reply.send(kill_process(child, name, state));
+                    return reply.send(kill_process(child, name, fault, state));
                 }
                 reply.send(self.inject_fault(child, fault, state));
             }
@@ -174,6 +174,7 @@ fn processes(child: usize, state: &SupervisorState) -> Option<&dyn ChildProcesse
 fn kill_process(
     child: usize,
     name: String,
+    fault: Fault,
     state: &SupervisorState,
 ) -> Result<(), InjectFaultError> {
     let Some(kept) = processes(child, state) else { return Err(InjectFaultError::Unknown(name)) };
@@ -182,6 +183,7 @@ fn kill_process(
         Some(ActorInfo { pid: None, name, state, .. }) => {
             Err(InjectFaultError::NotRunning { name, state })
         }
+        Some(_) if fault == Fault::Freeze => Err(InjectFaultError::OnlyKilled),
         Some(_) => {
             kept.kill(Some(&name));
             Ok(())

@@ -241,7 +241,7 @@ async fn the_tree_shows_an_engine_who_waits_for_it_and_how_it_ended() {
     send(Signal::STOP, &[pid.as_i64().unwrap() as i32]);
     let killed = async {
         let is_asked = |edge: &serde_json::Value| {
-            edge["callers"]["inference-router"] == 1 && edge["processes"][0]["queue_depth"] == 1
+            edge["callers"]["inference-router"] == 1 && edge["processes"][0]["callers"]["edge"] == 1
         };
         inference_when(&client, is_asked).await;
         // A tree is not of one moment, so the next one counts.
@@ -255,7 +255,7 @@ async fn the_tree_shows_an_engine_who_waits_for_it_and_how_it_ended() {
         inference_when(&client, |edge| edge["processes"][0]["restarts"] == 1).await;
     let engine = &edge["processes"][0];
     assert_eq!((&edge["restarts"], &router["callers"]), (&json!(0), &json!({})));
-    assert!(engine["failures"][0]["reason"].as_str().unwrap().contains("signal: 9"), "{engine}");
+    assert!(engine["failures"][0]["reason"].as_str().unwrap().starts_with("injected"), "{engine}");
     assert_eq!(engine["handled"][0]["count"], 1);
     assert_ne!(&engine["pid"], pid);
 

@@ -34,6 +34,7 @@ use crate::domain::inference::{
 use crate::machine;
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
+use crate::messages::event::Events;
 
 /// Its name in the tree.
 pub const NAME: &str = "edge";
@@ -120,6 +121,13 @@ impl EdgeBackend {
         })
     }
 
+    /// The same, which publishes the failures and restarts of its engines as those of actors are.
+    #[must_use]
+    pub fn publishing_to(self, events: &Events) -> Self {
+        self.cache.events.get_or_init(|| events.clone());
+        self
+    }
+
     /// Requests that it works on at once.
     pub fn parallel(&self) -> usize {
         self.parallel
@@ -190,7 +198,7 @@ impl EdgeBackend {
             if matches!(error, ServerError::Silent(_) | ServerError::Stalled(_)) {
                 // It would keep the next one waiting as well.
                 warn!(actor = NAME, model = seen.name, %error, "an engine is stuck and is replaced");
-                engine.process().kill();
+                engine.process().kill(&error.to_string());
             }
             let is_cut_off = !matches!(
                 error,

@@ -4,7 +4,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStderr, Command, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -74,9 +74,9 @@ pub struct Process {
     end: watch::Receiver<Option<String>>,
 }
 
-/// Ends a process that others hold.
+/// Ends a process that others hold, and remembers why.
 #[derive(Clone, Debug)]
-pub(super) struct Killer(Arc<Mutex<Child>>);
+pub(super) struct Killer(Arc<Mutex<Child>>, Arc<OnceLock<String>>);
 
 impl Process {
     /// Starts it, with nothing to write to but errors.
@@ -94,9 +94,9 @@ impl Process {
             match spawned {
                 Ok(mut child) => {
                     let errors = child.stderr.take();
-                    let child = Arc::new(Mutex::new(child));
-                    let _ = started.send(Ok(Killer(Arc::clone(&child))));
-                    end.send_replace(Some(attend(&child, errors)));
+                    let killer = Killer(Arc::new(Mutex::new(child)), Arc::default());
+                    let _ = started.send(Ok(killer.clone()));
+                    end.send_replace(Some(attend(&killer, errors)));
                 }
                 Err(error) => _ = started.send(Err(error)),
             }
@@ -112,9 +112,9 @@ impl Process {
         !matches!(status.and_then(|status| status.code()), Some(126 | 127))
     }
 
-    /// Ends it.
-    pub fn kill(&self) {
-        self.killer.kill();
+    /// Ends it. The `reason` tells this end from one for lack of memory, which has the same signal.
+    pub fn kill(&self, reason: &str) {
+        self.killer.kill(reason);
     }
 
     pub(super) fn killer(&self) -> Killer {
@@ -150,12 +150,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.kill();
+        self.kill("no longer needed");
     }
 }
 
 impl Killer {
-    fn kill(&self) {
+    fn kill(&self, reason: &str) {
+        self.1.get_or_init(|| reason.to_owned());
         // If it is gone already, that is what was wanted.
         let _ = lock(&self.0).kill();
     }
@@ -163,18 +164,18 @@ impl Killer {
     /// Ends the process unless it has soon `left` the work that it was told to leave: whatever keeps it busy
     /// would keep the next one waiting.
     pub(super) fn kill_unless(self, left: impl Future<Output = ()> + Send + 'static) {
-        let Ok(runtime) = Handle::try_current() else { return self.kill() };
+        let Ok(runtime) = Handle::try_current() else { return self.kill("no longer needed") };
         runtime.spawn(async move {
             if timeout(LEAVE_WAIT, left).await.is_err() {
                 tracing::warn!("an engine is stuck with what nobody waits for, and is replaced");
-                self.kill();
+                self.kill("stuck with what nobody waits for");
             }
         });
     }
 }
 
 /// Reads what a process says until it ends, and answers why it did.
-fn attend(child: &Mutex<Child>, errors: Option<ChildStderr>) -> String {
+fn attend(Killer(child, reason): &Killer, errors: Option<ChildStderr>) -> String {
     let mut last = String::new();
     if let Some(errors) = errors {
         let mut lines = BufReader::new(errors);
@@ -196,7 +197,7 @@ fn attend(child: &Mutex<Child>, errors: Option<ChildStderr>) -> String {
     }
     let status = lock(child).wait();
     let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-    let last: String = last.chars().take(REASON_CHARS_MAX).collect();
+    let last: String = reason.get().unwrap_or(&last).chars().take(REASON_CHARS_MAX).collect();
     if last.is_empty() { status } else { format!("{last} ({status})") }
 }
 

@@ -125,7 +125,7 @@ fn draw_foot(frame: &mut Frame<'_>, area: Rect, app: &App) {
             ("Space", "fold"),
             ("/", "find"),
             ("s", "sort"),
-            ("F9", "make fail"),
+            ("F9", "fail"),
             ("?", "help"),
             ("q", "end"),
         ],

@@ -14,7 +14,7 @@ const COLOURS = { running: "good", failed: "bad", stopped: "bad" };
 const Handled = ({ kinds }) => html`<table class="handled">
   <thead><tr><th scope="col">Message</th><th scope="col">Handled</th><th scope="col">Each took</th></tr></thead>
   <tbody>${kinds.map(({ kind, count, seconds }) => html`<tr>
-    <td>${kind}</td><td>${count.toLocaleString()}</td><td>${(1000 * seconds / count || 0).toFixed(3)} ms</td>
+    <td>${kind}</td><td>${count.toLocaleString()}</td><td>${count > 0 && each(seconds / count)}</td>
   </tr>`)}</tbody>
 </table>`;
 
@@ -32,6 +32,7 @@ function Details({ actor, isEngine, waitsFor }) {
       ["Handles now", actor.handling ?? "nothing"],
       ["Waits for", calls(waitsFor)],
       ["Waiting for it", calls(Object.entries(actor.callers))],
+      ["Name", isEngine ? actor.name : null],
       ["Process", actor.pid],
       ["Starts", actor.incarnation],
       ["Queue", `${actor.queue_depth} of ${actor.queue_depth_max}`],
@@ -43,7 +44,7 @@ function Details({ actor, isEngine, waitsFor }) {
       : actor.critical
       ? "The node needs this actor. It is started again at once; only if it fails many times in a short while, the node ends."
       : "It is started again at once. The node goes on without it."}</p>
-    <p class="actions"><button class="danger" onClick=${fail}>Make it fail</button></p>
+    <p class="actions"><button class="danger" disabled=${actor.state !== "running"} onClick=${fail}>Make it fail</button></p>
     <${Problem} error=${error} />`;
 }
 

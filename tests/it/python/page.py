@@ -133,6 +133,7 @@ def engine(page: Page, url: str) -> None:
     expect(row).to_contain_text("signal: 9")
     assert page.request.post(f"{url}/api/v1/inference/generate", data={"prompt": "Rain", "max_tokens": 2}).ok
     expect(row.locator("summary")).to_contain_text("running")
+    expect(page.get_by_role("log")).to_contain_text("failed: injected (signal: 9")
 
 
 # Scrolls down a screen in three frames, and answers the milliseconds of each.

@@ -141,7 +141,9 @@ impl From<InjectFaultError> for Error {
             InjectFaultError::NotRunning { .. } => {
                 Error::unavailable(message).code("ACTOR_NOT_RUNNING")
             }
-            InjectFaultError::Unnoticed => wrong("kind", "UNKNOWN_FAULT", message),
+            InjectFaultError::Unnoticed | InjectFaultError::OnlyKilled => {
+                wrong("kind", "UNKNOWN_FAULT", message)
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The models of the edge backend: which there are, and which of them are in memory.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -22,6 +22,7 @@ use crate::adapters::models::{Hold, hold};
 use crate::config::Speculation;
 use crate::domain::inference::resident::{NoMemory, Residents};
 use crate::domain::inference::{BackendError, InferenceRequest};
+use crate::messages::event::Events;
 use crate::messages::supervisor::ActorInfo;
 
 /// What was seen of files counts for so long, unless their folder changes or a model is asked for that
@@ -50,6 +51,7 @@ pub(super) struct ModelCache {
     parallel: usize,
     memory_bytes: u64,
     state: Mutex<CacheState>,
+    pub(super) events: OnceLock<Events>,
     /// A use has ended.
     freed: Notify,
     /// Held while room is waited for, so that who came first is served first.
@@ -186,6 +188,7 @@ impl ModelCache {
             parallel,
             memory_bytes,
             state: Mutex::new(state),
+            events: OnceLock::new(),
             freed: Notify::new(),
             admission_order: tokio::sync::Mutex::default(),
         }
@@ -215,6 +218,7 @@ impl ModelCache {
         let standing = |seen: &FoundModel| {
             let key = ModelKey::of(seen);
             match state.loads.get(&key).map(|load| load.borrow().clone()) {
+                Some(Load::Ready(it)) if it.engine.process().end().is_some() => ModelState::OnDisk,
                 Some(Load::Ready(_)) => ModelState::Loaded,
                 Some(Load::Loading) => ModelState::Loading,
                 Some(Load::Broken(reason)) => ModelState::Broken(reason),
@@ -348,7 +352,7 @@ impl ModelCache {
                 state
                     .histories
                     .entry(key.clone())
-                    .or_insert_with(|| EngineHistory::new(seen))
+                    .or_insert_with(|| EngineHistory::new(seen, self.events.get().cloned()))
                     .starts();
                 (receiver, true)
             }
@@ -566,7 +570,7 @@ impl ChildProcesses for ModelCache {
             if (name.is_none() || name == its_name)
                 && let Load::Ready(model) = &*load.borrow()
             {
-                model.engine.process().kill();
+                model.engine.process().kill("injected");
             }
         }
     }

@@ -1,6 +1,5 @@
 //! An engine as the supervision tree shows it: its starts, answers and failures.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -11,6 +10,7 @@ use crate::adapters::edge::catalogue::{EngineRole, FoundModel};
 use crate::adapters::edge::process::Process;
 use crate::clock;
 use crate::messages::addr::ActorName;
+use crate::messages::event::{ActorChange, ActorEvent, Event, Events};
 use crate::messages::supervisor::{
     ActorFailure, ActorInfo, ActorState, FAILURES_MAX, HandledMessages,
 };
@@ -25,6 +25,7 @@ pub(super) struct EngineHistory {
 
 #[derive(Debug, Default)]
 struct EngineLog {
+    events: Option<Events>,
     starts: u64,
     is_starting: bool,
     /// The number of the process that runs, and since when.
@@ -35,20 +36,29 @@ struct EngineLog {
 }
 
 impl EngineLog {
-    fn failed(&mut self, class: &'static str, text: String) {
+    fn publish(&self, name: &ActorName, change: ActorChange, reason: Option<String>) {
+        if let Some(events) = &self.events {
+            let (actor, incarnation) = (name.clone(), self.starts);
+            events.publish(Event::Actor(ActorEvent { actor, change, incarnation, reason }));
+        }
+    }
+
+    fn failed(&mut self, name: &ActorName, class: &'static str, text: String) {
+        self.publish(name, ActorChange::Failed, Some(text.clone()));
         self.failures.insert(0, ActorFailure { class, text, at_ms: clock::shown_ms() });
         self.failures.truncate(FAILURES_MAX);
     }
 }
 
 impl EngineHistory {
-    pub(super) fn new(seen: &FoundModel) -> Self {
+    pub(super) fn new(seen: &FoundModel, events: Option<Events>) -> Self {
         let role = match seen.role {
             EngineRole::Main => "",
             EngineRole::Logprobs => ":logprobs",
             EngineRole::PromptLogprobs => ":echo",
         };
-        Self { name: format!("{NAME}:{}{role}", seen.name).as_str().into(), log: Arc::default() }
+        let log = Arc::new(Mutex::new(EngineLog { events, ..EngineLog::default() }));
+        Self { name: format!("{NAME}:{}{role}", seen.name).as_str().into(), log }
     }
 
     pub(super) fn name(&self) -> &ActorName {
@@ -67,6 +77,9 @@ impl EngineHistory {
         let (pid, ended) = (process.id(), process.ended());
         let mut log = lock(&self.log);
         (log.is_starting, log.running) = (false, Some((pid, Instant::now())));
+        if log.starts > 1 {
+            log.publish(&self.name, ActorChange::Restarted, None);
+        }
         let (name, log) = (self.name.clone(), Arc::downgrade(&self.log));
         tokio::spawn(async move {
             let text = ended.await;
@@ -74,14 +87,14 @@ impl EngineHistory {
             warn!(actor = NAME, engine = name.as_str(), end = text, "an engine ended");
             let mut log = lock(&log);
             log.running.take_if(|(running, _)| *running == pid);
-            log.failed("exit", text);
+            log.failed(&name, "exit", text);
         });
     }
 
     pub(super) fn did_not_start(&self, reason: &str) {
         let mut log = lock(&self.log);
         log.is_starting = false;
-        log.failed("start", reason.to_owned());
+        log.failed(&self.name, "start", reason.to_owned());
     }
 
     pub(super) fn answered(&self, time: Duration) {
@@ -111,7 +124,7 @@ impl EngineHistory {
             is_critical: false,
             failures: log.failures.clone(),
             children: Vec::new(),
-            callers: BTreeMap::new(),
+            callers: (waiting > 0).then(|| (NAME.into(), waiting)).into_iter().collect(),
             processes: Vec::new(),
             pid: log.running.map(|(pid, _)| pid),
         }
