@@ -24,6 +24,10 @@ trap 'cluster down --volumes --timeout 20 > /dev/null 2>&1' EXIT
 cluster up -d --no-build
 for node in node1 node2 node3; do until_it_works on "$node" bizra health; done
 
+# Members do not offer their built-in demos, so the first gets the same weights as a model of its own.
+"$docker" cp models/*.gguf "$(cluster ps -q node1):/data/small.gguf"
+on node1 bizra models import /data/small.gguf --name small
+
 invitation=$(on node1 bizra invite --uses 2 | grep -o 'bizra1_[^ ]*')
 for node in node2 node3; do on "$node" bizra join "$invitation"; done
 identity=$(on node2 bizra status --json | grep '"node_id"')
