@@ -31,6 +31,8 @@ impl Digest {
     }
 }
 
+bytes::serde_as_hex!(Digest, Digest::from_hex);
+
 impl From<[u8; 32]> for Digest {
     fn from(bytes: [u8; 32]) -> Self {
         Self(bytes)

@@ -126,6 +126,9 @@ pub enum FederationError {
     /// The node is in a federation already.
     #[error("this node belongs to a federation already; bizra leave ends that")]
     Member,
+    /// The member has a vote, which no single other one can take away.
+    #[error("{0} is a validator; first more than half of them must run: bizra vote expel {0}")]
+    Validator(String),
     /// There is no such member.
     #[error("no member {0}; bizra peers lists them")]
     Unknown(String),

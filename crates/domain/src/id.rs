@@ -42,6 +42,8 @@ impl NodeId {
     }
 }
 
+bytes::serde_as_hex!(NodeId, NodeId::from_hex);
+
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.to_hex())

@@ -149,6 +149,21 @@ impl PublicKey {
     }
 }
 
+bytes::serde_as_hex!(PublicKey, PublicKey::admit_hex);
+bytes::serde_as_hex!(Signature, Signature::from_hex);
+
+impl Ord for PublicKey {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.as_bytes().cmp(other.as_bytes())
+    }
+}
+
+impl PartialOrd for PublicKey {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.to_hex())
@@ -204,7 +219,7 @@ impl fmt::Debug for NodeKey {
 }
 
 /// An Ed25519 signature, 64 bytes.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Signature(pub [u8; 64]);
 
 impl Signature {
@@ -278,6 +293,16 @@ pub enum KeyUse {
     Member,
     /// A checkpoint of the transparency log, after its tag; see [`crate::tlog`].
     Log,
+    /// A checkpoint of another node's log, by its witness; see [`crate::tlog::Witness`].
+    Cosignature,
+    /// The id of a genesis document, by a founder; see [`crate::chain`], as for the next two.
+    Genesis,
+    /// A proposal or vote for a block.
+    Ballot,
+    /// What a validator wants in a block.
+    Transaction,
+    /// What one member has had of another, by each of the two.
+    Usage,
 }
 
 impl KeyUse {
@@ -303,6 +328,11 @@ impl KeyUse {
             Self::Attestation => ATTESTATION_TAG,
             Self::Member => MEMBER_TAG,
             Self::Log => LOG_TAG,
+            Self::Cosignature => b"cosignature/v1\n",
+            Self::Genesis => b"bizra-genesis-v1:",
+            Self::Ballot => b"bizra-ballot-v1:",
+            Self::Transaction => b"bizra-transaction-v1:",
+            Self::Usage => b"bizra-usage-v1:",
         };
         then(&[tag, message].concat())
     }

@@ -4,6 +4,7 @@
 pub mod attestation;
 pub mod audit;
 pub mod bytes;
+pub mod chain;
 pub mod consensus;
 pub mod constitution;
 pub mod digest;

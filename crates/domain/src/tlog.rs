@@ -11,6 +11,7 @@ mod note;
 mod proof;
 mod tile;
 mod tree;
+mod witness;
 
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
@@ -22,6 +23,7 @@ pub use note::{Checkpoint, LogKey, NoteError, SignedCheckpoint};
 pub use proof::{InclusionProof, ProofError};
 pub use tile::{TILE_HASHES, Tile};
 pub use tree::{Tree, full_root, is_consistent, is_included};
+pub use witness::Witness;
 
 /// A SHA-256.
 pub type Hash = [u8; 32];

@@ -2,11 +2,13 @@
 
 use serde_json::{Value, json};
 
+use crate::chain::{ChainError, CommitCertificate, quorum};
 use crate::consensus::{CertificateError, SignedDecision};
 use crate::digest::{Digest, domain_separated_digest};
 use crate::envelope::{timestamp_ms, timestamp_text};
 use crate::federation::{Proposal, ProposalId};
 use crate::gate::Receipt;
+use crate::gossip::GossipMode;
 use crate::identity::{KeyUse, PublicKey, Signature};
 use crate::json::{self, JsonError};
 
@@ -16,8 +18,10 @@ const LIFE_MS: i64 = 3_600_000;
 /// What became of a proposal.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProposalOutcome {
-    /// It was decided.
+    /// It was decided by this node alone.
     Committed(Box<SignedDecision>),
+    /// It was decided by a federation, in this block.
+    Agreed(Box<CommitCertificate>),
     /// It was refused.
     Rejected {
         /// The gate's reject code, or the id of the rule.
@@ -72,6 +76,9 @@ pub enum RecordError {
     /// The certificate does not hold.
     #[error("the certificate: {0}")]
     Certificate(#[from] CertificateError),
+    /// The votes for its block do not hold.
+    #[error("the block: {0}")]
+    Block(#[from] ChainError),
     /// It has not been decided.
     #[error("nothing was decided: the proposal is {0}")]
     Undecided(&'static str),
@@ -95,33 +102,51 @@ impl RecordedProposal {
     /// What became of it, in one word.
     pub fn status(&self) -> &'static str {
         match self.outcome {
-            ProposalOutcome::Committed(_) => "committed",
+            ProposalOutcome::Committed(_) | ProposalOutcome::Agreed(_) => "committed",
             ProposalOutcome::Rejected { .. } => "rejected",
             ProposalOutcome::Expired => "expired",
         }
     }
 
-    /// The certificate, if it was committed.
-    pub fn certificate(&self) -> Option<&SignedDecision> {
-        match &self.outcome {
-            ProposalOutcome::Committed(certificate) => Some(certificate),
-            ProposalOutcome::Rejected { .. } | ProposalOutcome::Expired => None,
+    /// Whether a federation decided it.
+    pub fn mode(&self) -> GossipMode {
+        match self.outcome {
+            ProposalOutcome::Agreed(_) => GossipMode::Federated,
+            _ => GossipMode::Solo,
         }
     }
 
-    /// Its number among the decisions, if it was committed.
+    /// The number of its decision or its block, if it was committed.
     pub fn height(&self) -> Option<u64> {
-        self.certificate().map(SignedDecision::height)
+        match &self.outcome {
+            ProposalOutcome::Committed(certificate) => Some(certificate.height()),
+            ProposalOutcome::Agreed(certificate) => Some(certificate.header.height),
+            _ => None,
+        }
     }
 
-    /// Votes that it needs: that of the only validator.
+    /// Who could vote on it, if it was committed.
+    pub fn validators(&self) -> &[PublicKey] {
+        match &self.outcome {
+            ProposalOutcome::Committed(certificate) => {
+                std::slice::from_ref(certificate.validator())
+            }
+            ProposalOutcome::Agreed(certificate) => &certificate.header.validators,
+            _ => &[],
+        }
+    }
+
+    /// Votes that it needs.
     pub fn quorum_needed(&self) -> usize {
-        1
+        quorum(self.validators().len())
     }
 
     /// Votes that it has.
     pub fn votes_received(&self) -> usize {
-        usize::from(self.certificate().is_some())
+        match &self.outcome {
+            ProposalOutcome::Agreed(certificate) => certificate.votes.len(),
+            _ => self.validators().len(),
+        }
     }
 
     /// The record without what only the whole has: the embedding, the content, the receipt and the
@@ -130,7 +155,7 @@ impl RecordedProposal {
         let proposal = self.proposal.to_json();
         let (code, reason) = match &self.outcome {
             ProposalOutcome::Rejected { code, reason } => (Some(code), Some(reason)),
-            ProposalOutcome::Committed(_) | ProposalOutcome::Expired => (None, None),
+            _ => (None, None),
         };
         json!({
             "proposal_id": self.id().to_string(),
@@ -140,7 +165,7 @@ impl RecordedProposal {
             "confidence": proposal["confidence"],
             "proposed_at": timestamp_text(self.at_ms),
             "expires_at": timestamp_text(self.at_ms.saturating_add(LIFE_MS)),
-            "mode": "solo",
+            "mode": self.mode(),
             "height": self.height(),
             "quorum_needed": self.quorum_needed(),
             "votes_received": self.votes_received(),
@@ -160,7 +185,11 @@ impl RecordedProposal {
         });
         record["constitution"] = json!(self.constitution.to_hex());
         record["gates"] = self.gates.clone();
-        record["certificate"] = self.certificate().map_or(Value::Null, SignedDecision::to_json);
+        record["certificate"] = match &self.outcome {
+            ProposalOutcome::Committed(certificate) => certificate.to_json(),
+            ProposalOutcome::Agreed(certificate) => json!(certificate),
+            _ => Value::Null,
+        };
         record
     }
 
@@ -198,6 +227,10 @@ impl RecordedProposal {
                 code: text(value, "code")?,
                 reason: text(value, "reason")?,
             },
+            "committed" if value["mode"] == GossipMode::Federated.as_str() => {
+                let certificate = serde_json::from_value(value["certificate"].clone());
+                ProposalOutcome::Agreed(certificate.map_err(|error| form(&error.to_string()))?)
+            }
             "committed" => {
                 let certificate = value.get("certificate").unwrap_or(&Value::Null);
                 ProposalOutcome::Committed(Box::new(SignedDecision::from_json(certificate)?))
@@ -229,27 +262,42 @@ impl RecordedProposal {
     ///
     /// # Errors
     /// [`RecordError`] with the first thing that does not hold, also if it was not committed.
-    pub fn verify(&self) -> Result<&SignedDecision, RecordError> {
-        let statement = self.proposal.statement();
-        let signed = self.proposer.verify(KeyUse::Proposal, statement, &self.signature);
-        signed.map_err(|_| RecordError::Proposer)?;
-        let certificate = self.certificate().ok_or(RecordError::Undecided(self.status()))?;
+    pub fn verify(&self) -> Result<(), RecordError> {
+        self.check_proposer()?;
+        let (is_of_this, constitution, votes) = match &self.outcome {
+            ProposalOutcome::Committed(it) => {
+                (it.proposal() == self.id(), it.constitution(), it.verify().map_err(Into::into))
+            }
+            ProposalOutcome::Agreed(it) => (
+                it.header.proposals.contains(&self.id().to_string()),
+                it.header.constitution,
+                it.verify().map(drop).map_err(Into::into),
+            ),
+            _ => return Err(RecordError::Undecided(self.status())),
+        };
+        self.check_gates()?;
+        if !is_of_this {
+            return Err(RecordError::OtherProposal);
+        }
+        if constitution != self.constitution {
+            return Err(RecordError::OtherConstitution);
+        }
+        votes
+    }
+
+    pub(crate) fn check_proposer(&self) -> Result<(), RecordError> {
+        let signed =
+            self.proposer.verify(KeyUse::Proposal, self.proposal.statement(), &self.signature);
+        signed.map_err(|_| RecordError::Proposer)
+    }
+
+    pub(crate) fn check_gates(&self) -> Result<(), RecordError> {
         let judged =
             self.proposal.judged().map_err(|error| RecordError::Form(error.to_string()))?;
         let is_of_this = self.gates["passed"] == true
             && self.gates["constitution"] == self.constitution.to_hex()
             && self.gates["input_hash"] == domain_separated_digest(&judged).to_hex();
-        if !is_of_this {
-            return Err(RecordError::Gates);
-        }
-        if certificate.proposal() != self.id() {
-            return Err(RecordError::OtherProposal);
-        }
-        if certificate.constitution() != self.constitution {
-            return Err(RecordError::OtherConstitution);
-        }
-        certificate.verify()?;
-        Ok(certificate)
+        if is_of_this { Ok(()) } else { Err(RecordError::Gates) }
     }
 }
 

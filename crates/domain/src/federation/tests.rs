@@ -166,7 +166,7 @@ fn a_record_holds_until_anything_in_it_is_changed() {
     let record = committed(3).to_json();
     let checked = |value: &Value| -> Result<u64, String> {
         let record = RecordedProposal::from_json(value).map_err(|error| error.to_string())?;
-        record.verify().map(|it| it.height()).map_err(|error| error.to_string())
+        record.verify().map(|()| record.height().unwrap()).map_err(|error| error.to_string())
     };
     assert_eq!(checked(&record), Ok(3));
     for (pointer, value) in [

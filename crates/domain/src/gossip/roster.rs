@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::chain::Validator;
 use crate::digest::domain_separated_digest;
 use crate::identity::{KeyUse, PublicKey, Signature, is_label};
 use crate::json::canonical;
@@ -59,6 +60,12 @@ pub enum CardError {
 }
 
 impl MemberCard {
+    /// The member as it would vote; `None` for a card that does not verify.
+    pub fn validator(&self) -> Option<Validator> {
+        let identity = PublicKey::admit_hex(&self.public_key).ok()?;
+        Some(Validator { key: transport_key(&self.peer_id)?, identity, name: self.name.clone() })
+    }
+
     /// What is signed.
     ///
     /// # Errors
@@ -99,7 +106,7 @@ impl MemberCard {
 }
 
 /// The key that a peer id is made of; `None` if it is no peer id of an Ed25519 key.
-fn transport_key(peer_id: &str) -> Option<PublicKey> {
+pub fn transport_key(peer_id: &str) -> Option<PublicKey> {
     let bytes = bs58::decode(peer_id).into_vec().ok()?;
     let key = bytes.strip_prefix(&PEER_ID_START)?;
     PublicKey::admit(key.try_into().ok()?).ok()

@@ -6,6 +6,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::digest::Digest;
 use crate::gossip::roster::{Member, MemberCard};
 use crate::inference::request::RawRequest;
 use crate::inference::{ABILITIES, BackendError, InferenceError, ModelInfo, WaitStage};
@@ -34,6 +35,9 @@ pub struct Invitation {
     /// Until when, in milliseconds since the Unix epoch.
     #[serde(rename = "e")]
     pub expires_ms: i64,
+    /// Id of the genesis document, if the federation has one. Whoever joins follows no other.
+    #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
+    pub genesis: Option<Digest>,
 }
 
 impl Invitation {
@@ -258,6 +262,7 @@ mod tests {
     #[test]
     fn an_invitation_is_one_line_also_behind_its_command() {
         let invitation = Invitation {
+            genesis: None,
             peer_id: "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5".to_owned(),
             addresses: vec!["/ip4/192.0.2.1/tcp/7946".to_owned()],
             secret: "ab".repeat(16),

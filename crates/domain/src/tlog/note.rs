@@ -57,7 +57,12 @@ impl Checkpoint {
         SignedCheckpoint { checkpoint: self, key: signed.public_key, note }
     }
 
-    fn text(&self) -> String {
+    /// What a note says. Its signatures are not looked at.
+    pub fn of_note(note: &str) -> Option<Self> {
+        Self::from_text(note.get(..=note.find("\n\n")?)?)
+    }
+
+    pub(super) fn text(&self) -> String {
         format!("{}\n{}\n{}\n", self.origin(), self.size, STANDARD.encode(self.root))
     }
 

@@ -1,0 +1,274 @@
+//! Our types as Malachite wants them. It agrees on ids; the blocks stay with the replica.
+
+use std::fmt;
+
+use bizra_domain::chain::{Ballot, BallotStep, SignedBallot};
+use bizra_domain::digest::Digest;
+use bizra_domain::identity::{PublicKey, Signature};
+use malachite_types as types;
+use malachite_types::{NilOrVal, Round, SignedExtension, SignedMessage, VoteType};
+
+/// Names the types.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Bft;
+
+/// Lends one of our types the library's traits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Own<T>(pub T);
+
+impl<T: fmt::Display> fmt::Display for Own<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// A ballot, with the parts that the library borrows in its own types. It serves as vote and as proposal.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Cast {
+    /// What is said.
+    pub ballot: Ballot,
+    address: Own<PublicKey>,
+    vote: NilOrVal<Digest>,
+    value: Own<Digest>,
+}
+
+impl From<Ballot> for Cast {
+    fn from(ballot: Ballot) -> Self {
+        let vote = ballot.block.map_or(NilOrVal::Nil, NilOrVal::Val);
+        // Read of proposals only, which name a block.
+        let value = Own(ballot.block.unwrap_or([0; 32].into()));
+        Self { ballot, address: Own(ballot.validator), vote, value }
+    }
+}
+
+/// A signed ballot for the library.
+pub fn theirs(signed: &SignedBallot) -> SignedMessage<Bft, Cast> {
+    SignedMessage::new(signed.ballot.into(), signed.signature)
+}
+
+/// A signed ballot from the library.
+pub fn ours(signed: SignedMessage<Bft, Cast>) -> SignedBallot {
+    SignedBallot { ballot: signed.ballot, signature: signed.signature }
+}
+
+fn ballot(
+    step: BallotStep,
+    Own(height): Own<u64>,
+    round: Round,
+    value: NilOrVal<Digest>,
+    Own(validator): Own<PublicKey>,
+) -> Ballot {
+    let (round, block) = (round.as_u32().unwrap_or_default(), value.map(Some).value_or_default());
+    Ballot { height, round, step, block, valid_round: None, validator }
+}
+
+impl types::Context for Bft {
+    type Address = Own<PublicKey>;
+    type Height = Own<u64>;
+    type ProposalPart = Self;
+    type Proposal = Cast;
+    type Validator = Own<PublicKey>;
+    type ValidatorSet = Own<Vec<Own<PublicKey>>>;
+    type Timeouts = types::LinearTimeouts;
+    type Value = Own<Digest>;
+    type Vote = Cast;
+    type Extension = ();
+    type SigningScheme = Self;
+
+    /// Each in turn.
+    fn select_proposer<'a>(
+        &self,
+        Own(all): &'a Self::ValidatorSet,
+        height: Own<u64>,
+        round: Round,
+    ) -> &'a Own<PublicKey> {
+        let turn = height.0 + u64::from(round.as_u32().unwrap_or_default());
+        &all[(turn % all.len() as u64) as usize]
+    }
+
+    fn new_proposal(
+        &self,
+        height: Own<u64>,
+        round: Round,
+        value: Own<Digest>,
+        valid_round: Round,
+        by: Own<PublicKey>,
+    ) -> Cast {
+        let ballot = ballot(BallotStep::Propose, height, round, NilOrVal::Val(value.0), by);
+        Ballot { valid_round: valid_round.as_u32(), ..ballot }.into()
+    }
+
+    fn new_prevote(
+        &self,
+        height: Own<u64>,
+        round: Round,
+        id: NilOrVal<Digest>,
+        by: Own<PublicKey>,
+    ) -> Cast {
+        ballot(BallotStep::Prevote, height, round, id, by).into()
+    }
+
+    fn new_precommit(
+        &self,
+        height: Own<u64>,
+        round: Round,
+        id: NilOrVal<Digest>,
+        by: Own<PublicKey>,
+    ) -> Cast {
+        ballot(BallotStep::Precommit, height, round, id, by).into()
+    }
+}
+
+impl types::Address for Own<PublicKey> {}
+
+impl types::Height for Own<u64> {
+    const ZERO: Self = Self(0);
+    const INITIAL: Self = Self(1);
+    fn increment_by(&self, n: u64) -> Self {
+        Self(self.0 + n)
+    }
+    fn decrement_by(&self, n: u64) -> Option<Self> {
+        self.0.checked_sub(n).map(Self)
+    }
+    fn as_u64(&self) -> u64 {
+        self.0
+    }
+}
+
+impl types::Value for Own<Digest> {
+    type Id = Digest;
+    fn id(&self) -> Digest {
+        self.0
+    }
+}
+
+impl types::Validator<Bft> for Own<PublicKey> {
+    fn address(&self) -> &Self {
+        self
+    }
+    fn public_key(&self) -> &PublicKey {
+        &self.0
+    }
+    fn voting_power(&self) -> u64 {
+        1
+    }
+}
+
+impl types::ValidatorSet<Bft> for Own<Vec<Own<PublicKey>>> {
+    fn count(&self) -> usize {
+        self.0.len()
+    }
+    fn total_voting_power(&self) -> u64 {
+        self.0.len() as u64
+    }
+    fn get_by_address(&self, address: &Own<PublicKey>) -> Option<&Own<PublicKey>> {
+        self.0.iter().find(|key| *key == address)
+    }
+    fn get_by_index(&self, index: usize) -> Option<&Own<PublicKey>> {
+        self.0.get(index)
+    }
+}
+
+impl types::Proposal<Bft> for Cast {
+    fn height(&self) -> Own<u64> {
+        Own(self.ballot.height)
+    }
+    fn round(&self) -> Round {
+        self.ballot.round.into()
+    }
+    fn value(&self) -> &Own<Digest> {
+        &self.value
+    }
+    fn take_value(self) -> Own<Digest> {
+        self.value
+    }
+    fn pol_round(&self) -> Round {
+        self.ballot.valid_round.into()
+    }
+    fn validator_address(&self) -> &Own<PublicKey> {
+        &self.address
+    }
+}
+
+impl types::Vote<Bft> for Cast {
+    fn height(&self) -> Own<u64> {
+        Own(self.ballot.height)
+    }
+    fn round(&self) -> Round {
+        self.ballot.round.into()
+    }
+    fn value(&self) -> &NilOrVal<Digest> {
+        &self.vote
+    }
+    fn take_value(self) -> NilOrVal<Digest> {
+        self.vote
+    }
+    fn vote_type(&self) -> VoteType {
+        if self.ballot.step == BallotStep::Prevote {
+            VoteType::Prevote
+        } else {
+            VoteType::Precommit
+        }
+    }
+    fn validator_address(&self) -> &Own<PublicKey> {
+        &self.address
+    }
+    fn extension(&self) -> Option<&SignedExtension<Bft>> {
+        None
+    }
+    fn take_extension(&mut self) -> Option<SignedExtension<Bft>> {
+        None
+    }
+    fn extend(self, _: SignedExtension<Bft>) -> Self {
+        self
+    }
+}
+
+/// Blocks travel whole.
+impl types::ProposalPart<Self> for Bft {
+    fn is_first(&self) -> bool {
+        true
+    }
+    fn is_last(&self) -> bool {
+        true
+    }
+}
+
+impl types::SigningScheme for Bft {
+    type DecodingError = &'static str;
+    type Signature = Signature;
+    type PublicKey = PublicKey;
+    type PrivateKey = ();
+    fn decode_signature(bytes: &[u8]) -> Result<Signature, &'static str> {
+        bytes.try_into().map(Signature).map_err(|_| "no signature")
+    }
+    fn encode_signature(signature: &Signature) -> Vec<u8> {
+        signature.0.to_vec()
+    }
+    fn decode_public_key(bytes: &[u8]) -> Result<PublicKey, &'static str> {
+        bytes.try_into().ok().and_then(|bytes| PublicKey::admit(bytes).ok()).ok_or("no key")
+    }
+    fn encode_public_key(key: &PublicKey) -> Vec<u8> {
+        key.as_bytes().to_vec()
+    }
+}
+
+/// The library's state for `own` at a height, and the input that starts it.
+pub fn start(
+    own: PublicKey,
+    validators: &[PublicKey],
+    height: u64,
+) -> (malachite::State<Bft>, malachite::Input<Bft>) {
+    let validators = Own(validators.iter().copied().map(Own).collect::<Vec<_>>());
+    let params = malachite::Params {
+        address: Own(own),
+        threshold_params: types::ThresholdParams::default(),
+        // With proposals alone the library takes every value for valid.
+        value_payload: types::ValuePayload::ProposalAndParts,
+        enabled: true,
+    };
+    // It is given nothing of later heights, so its queue for them stays empty.
+    let state = malachite::State::new(Bft, Own(height), validators.clone(), params, 1, 1);
+    let extensions = types::VoteExtensionPolicy::Disabled;
+    (state, malachite::Input::StartHeight(Own(height), validators, false, None, extensions))
+}

@@ -1,0 +1,384 @@
+//! One member's part in the chain, from height to height.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::mem::take;
+use std::sync::Arc;
+
+use bizra_domain::chain::{
+    Ballot, Block, ChainError, ChainState, CommitCertificate, DecidedBlock, Equivocation,
+    Operation, SignedBallot, Transaction, quorum,
+};
+use bizra_domain::identity::{NodeKey, PublicKey};
+
+use crate::rounds::{Rounds, WalEntry, signed_in};
+use crate::{Effects, Moment, ReplicaMessage};
+
+/// Milliseconds after which a replica says again what others may have missed.
+const REPEAT_MS: u64 = 500;
+/// Messages of one validator that wait for their height. Whoever is further behind fetches blocks.
+const EARLY_MAX: usize = 16;
+/// How far the time of a block may be ahead of the own clock.
+const AHEAD_MS_MAX: i64 = 300_000;
+
+/// Follows the chain, and votes on its next block if its key is that of a validator.
+pub struct Replica {
+    key: Arc<NodeKey>,
+    chain: ChainState,
+    now: Moment,
+    /// `None` while there is nothing to decide, or it must not vote.
+    rounds: Option<Rounds>,
+    /// The log from before a restart, until the height begins again.
+    wal: Vec<WalEntry>,
+    /// The last ballot that is known of its key.
+    guard: Option<Ballot>,
+    /// Up to which height it does not vote, and why.
+    abstention: Option<(u64, String)>,
+    /// Validators that have said what they last saw of it.
+    heard: BTreeSet<PublicKey>,
+    /// The last ballot of each validator.
+    last_seen: BTreeMap<PublicKey, SignedBallot>,
+    accused: BTreeSet<PublicKey>,
+    /// What each validator wants in the next block, if it was accepted.
+    mempool: BTreeMap<PublicKey, Transaction>,
+    /// Messages that wait, and whether their transactions are acceptable.
+    inbox: BTreeMap<PublicKey, VecDeque<(ReplicaMessage, bool)>>,
+    repeat_ms: u64,
+    effects: Effects,
+}
+
+impl fmt::Debug for Replica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replica").field("height", &self.chain.height).finish_non_exhaustive()
+    }
+}
+
+impl Replica {
+    /// A replica with what earlier ones had kept by their [`Effects`].
+    pub fn new(
+        key: Arc<NodeKey>,
+        chain: ChainState,
+        wal: Vec<WalEntry>,
+        guard: Option<Ballot>,
+    ) -> Self {
+        let mut replica = Self {
+            key,
+            chain,
+            now: Moment::default(),
+            rounds: None,
+            guard: signed_in(&wal).last(),
+            wal,
+            abstention: None,
+            heard: BTreeSet::new(),
+            last_seen: BTreeMap::new(),
+            accused: BTreeSet::new(),
+            mempool: BTreeMap::new(),
+            inbox: BTreeMap::new(),
+            repeat_ms: 0,
+            effects: Effects::default(),
+        };
+        guard.into_iter().for_each(|ballot| replica.remember(ballot));
+        // A crash may have come between the log and the guard, and the log's votes are sent again.
+        replica.effects.guard = replica.guard.filter(|last| Some(*last) != guard);
+        replica
+    }
+
+    /// What is decided.
+    pub fn chain(&self) -> &ChainState {
+        &self.chain
+    }
+
+    /// Why it does not vote on the next block, which the others then have to decide.
+    pub fn abstention(&self) -> Option<&str> {
+        let (height, reason) = self.abstention.as_ref()?;
+        (*height > self.chain.height).then_some(reason)
+    }
+
+    /// What it has asked to have in the next block. After each block that is nothing.
+    pub fn offered(&self) -> Option<&Operation> {
+        Some(&self.mempool.get(self.key.public_key())?.operation)
+    }
+
+    /// Asks to have an operation in the next block, instead of any that was offered before.
+    ///
+    /// # Errors
+    /// When no validator would accept it.
+    pub fn offer(&mut self, operation: Operation) -> Result<(), ChainError> {
+        let (chain, own) = (&self.chain, *self.key.public_key());
+        chain.check_operation(&own, &operation)?;
+        let transaction =
+            Transaction::sign(chain.federation, chain.height + 1, operation, &self.key)?;
+        self.mempool.insert(own, transaction.clone());
+        self.effects.messages.push((None, ReplicaMessage::Transaction(Box::new(transaction))));
+        Ok(())
+    }
+
+    /// No longer asks for what was offered. Who has heard of it may still put it into the next block.
+    pub fn withdraw(&mut self) {
+        self.mempool.remove(self.key.public_key());
+    }
+
+    /// What to tell a member every second or more often, so that neither stays behind.
+    pub fn status_for(&self, member: &PublicKey) -> ReplicaMessage {
+        ReplicaMessage::Status {
+            height: self.chain.height,
+            yours: self.last_seen.get(member).copied(),
+        }
+    }
+
+    /// Takes in a message of a member. `is_acceptable` is the own verdict on its
+    /// [transactions](ReplicaMessage::transactions), beyond the rules of the chain.
+    pub fn receive(
+        &mut self,
+        now: Moment,
+        from: PublicKey,
+        message: ReplicaMessage,
+        is_acceptable: bool,
+    ) {
+        let (height, is_validator) = (self.chain.height, self.chain.validator(&from).is_some());
+        match message {
+            ReplicaMessage::Status { height: theirs, yours } => {
+                if let Some(signed) = yours
+                    && signed.ballot.validator == *self.key.public_key()
+                    && self.is_forgotten(&signed.ballot)
+                    && signed.is_valid(self.chain.federation)
+                {
+                    self.remember(signed.ballot);
+                }
+                self.heard.extend(is_validator.then_some(from));
+                if theirs > height {
+                    self.fetch(from);
+                }
+            }
+            ReplicaMessage::Fetch(first) if first <= height => {
+                self.effects.fetches.push((from, first))
+            }
+            ReplicaMessage::Blocks(blocks) => {
+                for block in blocks.into_iter().filter(|it| it.certificate.header.height > height) {
+                    let Ok(block) = self.chain.follow(block) else { break };
+                    self.moved_on(block);
+                }
+                if self.chain.height > height {
+                    self.fetch(from);
+                }
+            }
+            ReplicaMessage::Evidence(evidence) => self.accuse(*evidence),
+            message if is_validator && message.height() > Some(height) => {
+                let waiting = self.inbox.entry(from).or_default();
+                if waiting.len() == EARLY_MAX {
+                    waiting.pop_front();
+                }
+                waiting.push_back((message, is_acceptable));
+            }
+            _ => {}
+        }
+        self.advance(now);
+    }
+
+    /// When [`Replica::poll`] has something to do without a message, by [`Moment::steady_ms`].
+    pub fn wake_ms(&self) -> u64 {
+        let timeouts = self.rounds.iter().flat_map(|rounds| rounds.host.timeouts.values());
+        timeouts.copied().fold(self.repeat_ms, u64::min)
+    }
+
+    /// Does what is due, and hands over all that is to be done since the last call.
+    pub fn poll(&mut self, now: Moment) -> Effects {
+        self.advance(now);
+        let timeouts = self.rounds.iter().flat_map(|rounds| &rounds.host.timeouts);
+        if let Some((&(round, step), _)) =
+            { timeouts }.find(|(_, end_ms)| **end_ms <= now.steady_ms)
+        {
+            self.in_rounds(|rounds| rounds.feed(WalEntry::Timeout(round, step)));
+        }
+        if self.repeat_ms <= now.steady_ms {
+            self.repeat_ms = now.steady_ms + REPEAT_MS;
+            self.in_rounds(Rounds::repeat);
+            let own = self.mempool.get(self.key.public_key()).cloned().map(Box::new);
+            self.effects.messages.extend(own.map(|own| (None, ReplicaMessage::Transaction(own))));
+        }
+        self.advance(now);
+        take(&mut self.effects)
+    }
+
+    fn fetch(&mut self, from: PublicKey) {
+        self.effects.messages.push((Some(from), ReplicaMessage::Fetch(self.chain.height + 1)));
+    }
+
+    fn is_forgotten(&self, ballot: &Ballot) -> bool {
+        self.guard.is_none_or(|last| last.position() < ballot.position())
+    }
+
+    /// Learns of a ballot of its own key. If the log does not lead to it, the lock that went with it is lost, and
+    /// any vote at that height could contradict it.
+    fn remember(&mut self, ballot: Ballot) {
+        if self.is_forgotten(&ballot) {
+            (self.guard, self.effects.guard) = (Some(ballot), Some(ballot));
+            self.abstain(
+                ballot.height,
+                "its key has cast votes that its store does not know".to_owned(),
+            );
+        }
+    }
+
+    fn abstain(&mut self, height: u64, reason: String) {
+        if height > self.chain.height {
+            (self.abstention, self.rounds) = (Some((height, reason)), None);
+        }
+    }
+
+    /// After a start it first hears from as many others as a decision takes: if its whole disk is an old one,
+    /// only they know what it signed.
+    fn may_vote(&self) -> bool {
+        let count = self.chain.validators.len();
+        count > 1
+            && self.chain.validator(self.key.public_key()).is_some()
+            && self.heard.len() + 1 >= quorum(count)
+            && self.abstention().is_none()
+    }
+
+    /// Works off what waits for the next height, and for those that follow from it.
+    fn advance(&mut self, now: Moment) {
+        self.now = now;
+        while self.may_vote() {
+            let next = Some(self.chain.height + 1);
+            let due = self.inbox.values_mut().find_map(|waiting| {
+                waiting.remove(waiting.iter().position(|(message, _)| message.height() == next)?)
+            });
+            let is_called =
+                due.as_ref().is_some_and(|it| !matches!(it.0, ReplicaMessage::Transaction(_)));
+            if self.rounds.is_none()
+                && (is_called || !self.mempool.is_empty() || !self.wal.is_empty())
+            {
+                match Rounds::begin(
+                    Arc::clone(&self.key),
+                    &self.chain,
+                    take(&mut self.wal),
+                    now.steady_ms,
+                ) {
+                    Ok(rounds) => self.rounds = Some(rounds),
+                    Err(reason) => self.abstain(self.chain.height + 1, reason),
+                }
+            }
+            let entry = match due {
+                Some((message, is_acceptable)) => self.judge(message, is_acceptable),
+                None => match self.make_block() {
+                    None => return,
+                    made => made,
+                },
+            };
+            self.in_rounds(|rounds| entry.map_or(Ok(()), |entry| rounds.feed(entry)));
+        }
+    }
+
+    fn judge(&mut self, message: ReplicaMessage, is_acceptable: bool) -> Option<WalEntry> {
+        let is_pooled = |it: &Transaction| self.mempool.get(&it.author) == Some(it);
+        match message {
+            ReplicaMessage::Transaction(it) => {
+                let is_new = it.author != *self.key.public_key() && !is_pooled(&it);
+                if is_acceptable && is_new && self.chain.check(&it).is_ok() {
+                    self.mempool.insert(it.author, *it);
+                }
+                None
+            }
+            ReplicaMessage::Proposal(signed, block) => {
+                let (id, rounds) = (block.header.id().ok()?, self.rounds.as_mut()?);
+                // What breaks the rules is never decided, and somebody may have put it under an honest ballot.
+                if !rounds.admits(&signed, id) || self.chain.check_block(&block, is_pooled).is_err()
+                {
+                    return None;
+                }
+                let latest_ms = self.now.wall_ms.saturating_add(AHEAD_MS_MAX).max(self.chain.at_ms);
+                // The own verdict gives way to a quorum's: some are locked on the block, and would be for ever.
+                let is_valid = is_acceptable && block.header.at_ms <= latest_ms
+                    || rounds
+                        .has_polka(signed.ballot.valid_round.unwrap_or(signed.ballot.round), id);
+                Some(WalEntry::Proposal(signed, block, is_valid))
+            }
+            ReplicaMessage::Vote(vote) => Some(WalEntry::Vote(vote)),
+            ReplicaMessage::Polka(votes) => Some(WalEntry::Polka(votes)),
+            ReplicaMessage::Round(votes) => Some(WalEntry::Round(votes)),
+            _ => None,
+        }
+    }
+
+    /// A block, if it is its turn. An empty one ends a height at which nothing acceptable was offered.
+    fn make_block(&self) -> Option<WalEntry> {
+        let round = self.rounds.as_ref()?.host.wanted?;
+        if round == 0 && self.mempool.is_empty() {
+            return None;
+        }
+        let own = *self.key.public_key();
+        // After a whole turn without a decision, others may refuse what this one accepts.
+        let is_stuck = round as usize >= self.chain.validators.len();
+        let mut transactions: Vec<_> =
+            self.mempool.values().filter(|_| !is_stuck).cloned().collect();
+        loop {
+            match self.chain.block(own, self.now.wall_ms, transactions.clone()) {
+                Ok(block) => return Some(WalEntry::Made(round, Box::new(block))),
+                // Whoever is left out has room when it is their turn.
+                Err(_) => transactions.remove(transactions.iter().position(|it| it.author != own)?),
+            };
+        }
+    }
+
+    /// Does something in the rounds, if there are any, and collects what comes of it.
+    fn in_rounds(&mut self, work: impl FnOnce(&mut Rounds) -> Result<(), String>) {
+        let Some(rounds) = &mut self.rounds else { return };
+        rounds.host.now_ms = self.now.steady_ms;
+        if let Err(reason) = work(rounds) {
+            return self.abstain(self.chain.height + 1, reason);
+        }
+        let host = &mut rounds.host;
+        if let Some(WalEntry::Signed(last)) = host.wal.last() {
+            (self.guard, self.effects.guard) = (Some(*last), Some(*last));
+            self.effects.wal.append(&mut host.wal);
+        }
+        self.effects.messages.extend(host.messages.drain(..).map(|message| (None, message)));
+        for signed in host.verified.drain(..) {
+            let last = self.last_seen.entry(signed.ballot.validator).or_insert(signed);
+            *last = std::cmp::max_by_key(*last, signed, |it| it.ballot.position());
+        }
+        let evidence = take(&mut host.evidence);
+        let decided =
+            host.decision.take().map(|commit| (host.blocks.remove(&commit.value_id), commit));
+        evidence.into_iter().for_each(|evidence| self.accuse(evidence));
+        let Some((block, commit)) = decided else { return };
+        let Some(block) = block else {
+            return self.abstain(self.chain.height + 1, "it lacks the decided block".to_owned());
+        };
+        self.chain.apply(commit.value_id, &block);
+        let votes = commit.commit_signatures.iter();
+        let votes = votes.map(|vote| (vote.address.0.to_hex(), vote.signature.to_hex())).collect();
+        let (Block { header, transactions }, round) =
+            (block, commit.round.as_u32().unwrap_or_default());
+        self.moved_on(DecidedBlock {
+            certificate: CommitCertificate { header, round, votes },
+            transactions,
+        });
+    }
+
+    /// Leaves the height of a block that the chain now has.
+    fn moved_on(&mut self, block: DecidedBlock) {
+        self.rounds = None;
+        self.mempool.clear();
+        self.wal.clear();
+        self.effects.wal.clear();
+        self.effects.blocks.push(block);
+        self.inbox.retain(|from, waiting| {
+            waiting.retain(|(message, _)| message.height() > Some(self.chain.height));
+            self.chain.validator(from).is_some()
+        });
+    }
+
+    fn accuse(&mut self, evidence: Equivocation) {
+        let liar = evidence.validator();
+        let is_new = self.chain.validator(&liar).is_some() && !self.accused.contains(&liar);
+        if is_new && evidence.is_valid(self.chain.federation) {
+            self.accused.insert(liar);
+            self.effects
+                .messages
+                .push((None, ReplicaMessage::Evidence(Box::new(evidence.clone()))));
+            self.effects.evidence.push(evidence);
+        }
+    }
+}

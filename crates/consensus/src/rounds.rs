@@ -1,0 +1,397 @@
+//! The rounds of one height: feeds Malachite and answers what it asks for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use bizra_domain::chain::{
+    Ballot, BallotStep, Block, ChainState, Equivocation, SignedBallot, quorum,
+};
+use bizra_domain::digest::Digest;
+use bizra_domain::identity::{NodeKey, PublicKey};
+use malachite::r#gen::{CoResult, Gen};
+use malachite::{
+    ConsensusMsg, Effect, Input, LivenessMsg, LocallyProposedValue, ProposedValue, Resume,
+    SignedConsensusMsg, State,
+};
+use malachite_types::{
+    CertificateError, CommitCertificate, PolkaCertificate, RoundCertificate, RoundCertificateType,
+    SignedVote, Timeout, TimeoutKind, Validity, ValueOrigin,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::ReplicaMessage;
+use crate::context::{self, Bft, Own, ours, theirs};
+
+/// Milliseconds that round 0 waits for its block, and after a split vote for the last votes. Each later round
+/// waits an eighth longer, until slow machines keep up.
+const PROPOSE_MS: u64 = 300;
+const VOTE_MS: u64 = 50;
+
+/// Something that changed the state of a height. Fed again in the same order, the entries lead to the same ballots.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WalEntry {
+    /// A block came, and whether it was accepted.
+    Proposal(SignedBallot, Box<Block>, bool),
+    /// As [`ReplicaMessage::Vote`].
+    Vote(SignedBallot),
+    /// As [`ReplicaMessage::Polka`].
+    Polka(Vec<SignedBallot>),
+    /// As [`ReplicaMessage::Round`].
+    Round(Vec<SignedBallot>),
+    /// This validator made a block for a round.
+    Made(u32, Box<Block>),
+    /// A step of a round took too long.
+    Timeout(u32, BallotStep),
+    /// This validator signed. It is no input: a replay is held to it.
+    Signed(Ballot),
+}
+
+pub(crate) struct Rounds {
+    core: State<Bft>,
+    pub(crate) host: RoundsHost,
+}
+
+/// What the library's effects work on.
+pub(crate) struct RoundsHost {
+    key: Arc<NodeKey>,
+    federation: Digest,
+    validators: Vec<PublicKey>,
+    round: u32,
+    pub(crate) now_ms: u64,
+    /// What this validator signed at this height, in order.
+    signed: Vec<Ballot>,
+    /// The first ballot of each validator, round and step whose signature held.
+    seen: BTreeMap<(PublicKey, u32, BallotStep), SignedBallot>,
+    /// Those that are new to the replica.
+    pub(crate) verified: Vec<SignedBallot>,
+    /// The blocks that were accepted.
+    pub(crate) blocks: BTreeMap<Digest, Block>,
+    /// The proposals that were fed, and whether as valid.
+    proposals: BTreeSet<(u32, Digest, bool)>,
+    pub(crate) timeouts: BTreeMap<(u32, BallotStep), u64>,
+    /// The round for which this validator is to make a block.
+    pub(crate) wanted: Option<u32>,
+    has_changed: bool,
+    /// Entries that are not on disk. They need not be until something is signed.
+    pub(crate) wal: Vec<WalEntry>,
+    pub(crate) messages: Vec<ReplicaMessage>,
+    pub(crate) evidence: Vec<Equivocation>,
+    pub(crate) decision: Option<CommitCertificate<Bft>>,
+}
+
+impl Rounds {
+    /// Begins the height after `chain`, and goes through `wal` again. An error says why this validator must not
+    /// vote at this height, as do all errors here.
+    pub(crate) fn begin(
+        key: Arc<NodeKey>,
+        chain: &ChainState,
+        wal: Vec<WalEntry>,
+        now_ms: u64,
+    ) -> Result<Self, String> {
+        let validators = chain.keys();
+        let (core, start) = context::start(*key.public_key(), &validators, chain.height + 1);
+        let host = RoundsHost {
+            key,
+            federation: chain.federation,
+            validators,
+            round: 0,
+            now_ms,
+            signed: Vec::new(),
+            seen: BTreeMap::new(),
+            verified: Vec::new(),
+            blocks: BTreeMap::new(),
+            proposals: BTreeSet::new(),
+            timeouts: BTreeMap::new(),
+            wanted: None,
+            has_changed: false,
+            wal: Vec::new(),
+            messages: Vec::new(),
+            evidence: Vec::new(),
+            decision: None,
+        };
+        let mut rounds = Self { core, host };
+        rounds.process(start)?;
+        let recorded: Vec<_> = signed_in(&wal).collect();
+        wal.into_iter().try_for_each(|entry| rounds.feed(entry))?;
+        if rounds.host.signed != recorded {
+            return Err("its write-ahead log leads to other votes than it cast".to_owned());
+        }
+        rounds.host.wal.clear();
+        Ok(rounds)
+    }
+
+    /// Whether a proposal is signed by the one whose turn it is, and within the library's bounds.
+    pub(crate) fn admits(&mut self, signed: &SignedBallot, id: Digest) -> bool {
+        let Ballot { height, round, step, block, validator, .. } = signed.ballot;
+        (step, block) == (BallotStep::Propose, Some(id))
+            && self.host.is_near(round)
+            && self.core.get_proposer(Own(height), round.into()).0 == validator
+            && !self.core.exceeds_per_round_cap(Own(height), round.into(), &id)
+            && self.host.verify(signed)
+    }
+
+    /// Whether a quorum is known to have accepted the block in this round.
+    pub(crate) fn has_polka(&self, round: u32, id: Digest) -> bool {
+        self.core.polka_certificate(round.into(), &id).is_some()
+    }
+
+    /// Says again what others may have missed. The library's own timer for that is not used: it grows with the
+    /// round, and some certificates cancel it.
+    pub(crate) fn repeat(&mut self) -> Result<(), String> {
+        self.process(Input::TimeoutElapsed(Timeout::rebroadcast(self.core.round())))
+    }
+
+    pub(crate) fn feed(&mut self, entry: WalEntry) -> Result<(), String> {
+        let signed_before = self.host.signed.len();
+        self.host.has_changed = false;
+        let inputs = self.inputs(&entry).unwrap_or_default();
+        inputs.into_iter().try_for_each(|input| self.process(input))?;
+        let RoundsHost { wal, signed, has_changed, .. } = &mut self.host;
+        wal.extend(has_changed.then_some(entry));
+        wal.extend(signed[signed_before..].iter().copied().map(WalEntry::Signed));
+        Ok(())
+    }
+
+    /// What the library is told of an entry; `None` if it is malformed or nothing new.
+    fn inputs(&mut self, entry: &WalEntry) -> Option<Vec<Input<Bft>>> {
+        let (height, host) = (self.core.height(), &mut self.host);
+        let count = host.validators.len();
+        let of_one_round = |votes: &[SignedBallot]| {
+            let first = votes.first()?.ballot;
+            let is_vote = |SignedBallot { ballot, .. }: &SignedBallot| {
+                (ballot.height, ballot.round, ballot.valid_round) == (height.0, first.round, None)
+                    && ballot.step != BallotStep::Propose
+            };
+            let is_whole = votes.len() <= 2 * count && votes.iter().all(is_vote);
+            is_whole.then(|| (first, votes.iter().map(theirs).collect::<Vec<_>>()))
+        };
+        Some(match entry {
+            WalEntry::Signed(_) => return None,
+            WalEntry::Vote(vote) => vec![Input::Vote(of_one_round(&[*vote])?.1.pop()?)],
+            WalEntry::Polka(votes) => {
+                let (Ballot { round, block, .. }, votes) = of_one_round(votes)?;
+                vec![Input::PolkaCertificate(PolkaCertificate::new(
+                    height,
+                    round.into(),
+                    block?,
+                    votes,
+                ))]
+            }
+            WalEntry::Round(votes) => {
+                let (Ballot { round, .. }, votes) = of_one_round(votes)?;
+                let is_over = votes.len() >= quorum(count)
+                    && votes.iter().all(|vote| vote.ballot.step == BallotStep::Precommit);
+                let kind = if is_over {
+                    RoundCertificateType::Precommit
+                } else {
+                    RoundCertificateType::Skip
+                };
+                vec![Input::RoundCertificate(RoundCertificate::new_from_votes(
+                    height,
+                    round.into(),
+                    kind,
+                    votes,
+                ))]
+            }
+            WalEntry::Timeout(round, step) => {
+                host.timeouts.remove(&(*round, *step));
+                let (_, kind) = TIMEOUTS.into_iter().find(|(known, _)| known == step)?;
+                vec![Input::TimeoutElapsed(Timeout::new((*round).into(), kind))]
+            }
+            WalEntry::Made(round, block) => {
+                host.wanted = None;
+                let id = block.header.id().ok()?;
+                host.blocks.insert(id, (**block).clone());
+                vec![Input::Propose(LocallyProposedValue::new(height, (*round).into(), Own(id)))]
+            }
+            WalEntry::Proposal(signed, block, is_valid) => {
+                let (ballot, id) = (signed.ballot, signed.ballot.block?);
+                host.proposals.insert((ballot.round, id, *is_valid)).then_some(())?;
+                if *is_valid {
+                    host.blocks.insert(id, (**block).clone());
+                }
+                let value = ProposedValue {
+                    height,
+                    round: ballot.round.into(),
+                    valid_round: ballot.valid_round.into(),
+                    proposer: Own(ballot.validator),
+                    value: Own(id),
+                    validity: Validity::from_bool(*is_valid),
+                };
+                vec![
+                    Input::ProposedValue(value, ValueOrigin::Consensus),
+                    Input::Proposal(theirs(signed)),
+                ]
+            }
+        })
+    }
+
+    /// As the library's `process!`, which would go on after an effect that failed.
+    fn process(&mut self, input: Input<Bft>) -> Result<(), String> {
+        let Self { core, host } = self;
+        let run = AssertUnwindSafe(|| {
+            let mut coroutine = Gen::new(|co| malachite::handle(co, core, &(), input));
+            let mut resume = Resume::Start;
+            while host.decision.is_none() {
+                match coroutine.resume_with(resume) {
+                    CoResult::Yielded(effect) => resume = host.perform(effect)?,
+                    CoResult::Complete(result) => return result.map_err(|error| error.to_string()),
+                }
+            }
+            Ok(())
+        });
+        // A restart would replay the log into the same assertion.
+        catch_unwind(run).unwrap_or_else(|_| Err("the consensus library panicked".to_owned()))
+    }
+}
+
+const TIMEOUTS: [(BallotStep, TimeoutKind); 3] = [
+    (BallotStep::Propose, TimeoutKind::Propose),
+    (BallotStep::Prevote, TimeoutKind::Prevote),
+    (BallotStep::Precommit, TimeoutKind::Precommit),
+];
+
+fn round_and_step(timeout: Timeout) -> Option<(u32, BallotStep)> {
+    let (step, _) = TIMEOUTS.into_iter().find(|(_, kind)| *kind == timeout.kind)?;
+    Some((timeout.round.as_u32()?, step))
+}
+
+/// What a log says was signed.
+pub(crate) fn signed_in(wal: &[WalEntry]) -> impl Iterator<Item = Ballot> {
+    wal.iter().filter_map(|entry| match entry {
+        WalEntry::Signed(ballot) => Some(*ballot),
+        _ => None,
+    })
+}
+
+impl RoundsHost {
+    fn perform(&mut self, effect: Effect<Bft>) -> Result<Resume<Bft>, String> {
+        let count = self.validators.len();
+        match effect {
+            Effect::SignVote(cast, _) => return self.sign(cast.ballot).map(Resume::SignedVote),
+            Effect::SignProposal(cast, _) => {
+                return self.sign(cast.ballot).map(Resume::SignedProposal);
+            }
+            Effect::VerifySignature(signed, ..) => {
+                let signed = signed.map(|(ConsensusMsg::Vote(it) | ConsensusMsg::Proposal(it))| it);
+                return Ok(Resume::SignatureValidity(self.verify(&ours(signed))));
+            }
+            Effect::VerifyPolkaCertificate(polka, ..) => {
+                return Ok(self.verify_all(polka.votes(&Bft), quorum(count)));
+            }
+            Effect::VerifyRoundCertificate(round, ..) => {
+                let is_skip = round.cert_type == RoundCertificateType::Skip;
+                let needed = if is_skip { count / 3 + 1 } else { quorum(count) };
+                return Ok(self.verify_all(round.votes(&Bft), needed));
+            }
+            Effect::VerifyCommitCertificate(commit, ..) => {
+                let votes = commit.commit_signatures.iter().map(|vote| {
+                    let ballot = Ballot {
+                        height: commit.height.0,
+                        round: commit.round.as_u32().unwrap_or_default(),
+                        step: BallotStep::Precommit,
+                        block: Some(commit.value_id),
+                        valid_round: None,
+                        validator: vote.address.0,
+                    };
+                    theirs(&SignedBallot { ballot, signature: vote.signature })
+                });
+                return Ok(self.verify_all(votes, quorum(count)));
+            }
+            Effect::CancelAllTimeouts(_) => self.timeouts.clear(),
+            Effect::CancelTimeout(timeout, _) => {
+                self.timeouts.retain(|known, _| Some(*known) != round_and_step(timeout))
+            }
+            Effect::ScheduleTimeout(timeout, _) => {
+                if let Some((round, step)) = round_and_step(timeout) {
+                    let first_ms = if step == BallotStep::Propose { PROPOSE_MS } else { VOTE_MS };
+                    let end_ms = self.now_ms + first_ms + first_ms / 8 * u64::from(round);
+                    self.timeouts.entry((round, step)).or_insert(end_ms);
+                }
+            }
+            Effect::StartRound(_, round, ..) => {
+                (self.round, self.wanted) = (round.as_u32().unwrap_or_default(), None)
+            }
+            Effect::GetValue(_, round, ..) => self.wanted = round.as_u32(),
+            Effect::WalAppend(..) => self.has_changed = true,
+            Effect::Decide(certificate, ..) => self.decision = Some(certificate),
+            Effect::PublishConsensusMsg(SignedConsensusMsg::Proposal(signed), _) => {
+                let block = signed.ballot.block.and_then(|id| self.blocks.get(&id));
+                let block = block.ok_or("it lacks the block that it is to propose")?.clone();
+                self.messages.push(ReplicaMessage::Proposal(ours(signed), Box::new(block)));
+            }
+            // Sent when they are signed: the library decides by its own last vote before it publishes that.
+            Effect::PublishConsensusMsg(SignedConsensusMsg::Vote(_), _) => {}
+            Effect::RepublishVote(vote, _)
+            | Effect::PublishLivenessMsg(LivenessMsg::Vote(vote), _) => {
+                self.messages.push(ReplicaMessage::Vote(ours(vote)));
+            }
+            Effect::PublishLivenessMsg(LivenessMsg::PolkaCertificate(polka), _) => {
+                self.messages.push(ReplicaMessage::Polka(polka.votes(&Bft).map(ours).collect()));
+            }
+            Effect::PublishLivenessMsg(LivenessMsg::SkipRoundCertificate(round), _)
+            | Effect::RepublishRoundCertificate(round, _) => {
+                self.messages.push(ReplicaMessage::Round(round.votes(&Bft).map(ours).collect()));
+            }
+            // Each proposal carries its block.
+            Effect::RestreamProposal(..) => {}
+            other => {
+                return Err(format!("the consensus library asks for what is not used: {other:?}"));
+            }
+        }
+        Ok(Resume::Continue)
+    }
+
+    fn sign(&mut self, ballot: Ballot) -> Result<SignedVote<Bft>, String> {
+        if self.signed.last().is_some_and(|last| last.position() >= ballot.position()) {
+            return Err("it was about to sign twice".to_owned());
+        }
+        let signed = ballot.sign(self.federation, &self.key);
+        self.signed.push(ballot);
+        self.seen.insert((ballot.validator, ballot.round, ballot.step), signed);
+        if ballot.step != BallotStep::Propose {
+            self.messages.push(ReplicaMessage::Vote(signed));
+        }
+        Ok(theirs(&signed))
+    }
+
+    /// Whether a round is near enough for anything to be kept of it.
+    fn is_near(&self, round: u32) -> bool {
+        round <= self.round.saturating_add(malachite::MAX_FUTURE_ROUND_LOOKAHEAD)
+    }
+
+    /// Every signature passes here, so here it shows when a validator signed twice.
+    fn verify(&mut self, signed: &SignedBallot) -> bool {
+        let Ballot { validator, round, step, .. } = signed.ballot;
+        let first = self.seen.get(&(validator, round, step)).copied();
+        if first == Some(*signed) {
+            return true;
+        }
+        if !self.validators.contains(&validator) || !signed.is_valid(self.federation) {
+            return false;
+        }
+        self.verified.push(*signed);
+        match first {
+            Some(first) => self.evidence.push(Equivocation(first, *signed)),
+            None if self.is_near(round) => _ = self.seen.insert((validator, round, step), *signed),
+            None => {}
+        }
+        true
+    }
+
+    fn verify_all(
+        &mut self,
+        votes: impl Iterator<Item = SignedVote<Bft>>,
+        needed: usize,
+    ) -> Resume<Bft> {
+        let mut voters = BTreeSet::new();
+        let are_valid =
+            votes.map(ours).all(|vote| voters.insert(vote.ballot.validator) && self.verify(&vote));
+        let holds = are_valid && voters.len() >= needed;
+        Resume::CertificateValidity(
+            holds.then_some(()).ok_or(CertificateError::VerificationError(None)),
+        )
+    }
+}

@@ -1,0 +1,37 @@
+//! A federation for tests and benchmarks.
+
+use std::sync::Arc;
+
+use bizra_domain::chain::{
+    ChainLimits, Genesis, Motion, Operation, SignedGenesis, Validator, quorum,
+};
+use bizra_domain::digest::domain_separated_digest;
+use bizra_domain::identity::{KeyUse, NodeKey};
+
+/// The keys with which so many founders vote, and the document that just enough of them signed.
+pub(crate) fn federation(count: usize) -> (Vec<Arc<NodeKey>>, SignedGenesis) {
+    let keys =
+        |first: u8| (first..).take(count).map(|it| Arc::new(NodeKey::from_secret(&[it; 32])));
+    let founders = keys(1).zip(keys(101)).map(|(key, identity)| Validator {
+        key: *key.public_key(),
+        identity: *identity.public_key(),
+        name: "machine".to_owned(),
+    });
+    let genesis = Genesis {
+        name: "home".to_owned(),
+        at_ms: 0,
+        founders: founders.collect(),
+        threshold: quorum(count),
+        constitution: [0; 32].into(),
+        limits: ChainLimits::default(),
+    };
+    let id = genesis.id().unwrap();
+    let signed = keys(101).take(quorum(count)).map(|key| key.sign(KeyUse::Genesis, id.as_bytes()));
+    let signatures = signed.map(|it| (it.public_key, it.signature)).collect();
+    (keys(1).collect(), SignedGenesis { genesis, signatures })
+}
+
+/// An operation that is always allowed.
+pub(crate) fn something(number: u64) -> Operation {
+    Operation::Motion(Motion::Constitution(domain_separated_digest(&number.to_le_bytes())))
+}

@@ -1,0 +1,289 @@
+//! What a chain refuses, and what a replica does with a damaged memory.
+
+mod common;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bizra_consensus::{Effects, Moment, Replica, ReplicaMessage, WalEntry};
+use bizra_domain::chain::{
+    Ballot, BallotStep, Block, ChainError, ChainState, CommitCertificate, DecidedBlock,
+    Equivocation, Motion, Operation, SignedBallot, SignedGenesis, Transaction, Validator,
+};
+use bizra_domain::identity::{KeyUse, NodeKey};
+use bizra_domain::tlog::{Checkpoint, Tree, Witness, leaf_hash};
+use serde_json::{Value, json};
+
+use common::{federation, something};
+
+struct Four {
+    keys: Vec<Arc<NodeKey>>,
+    chain: ChainState,
+}
+
+impl Four {
+    fn new() -> Self {
+        let (keys, genesis) = federation(4);
+        Self { keys, chain: ChainState::found(&genesis).unwrap() }
+    }
+
+    fn block(&self, author: usize, operation: Operation) -> Block {
+        let (chain, key) = (&self.chain, &self.keys[author]);
+        let transaction =
+            Transaction::sign(chain.federation, chain.height + 1, operation, key).unwrap();
+        chain.block(*self.keys[0].public_key(), 1000, vec![transaction]).unwrap()
+    }
+
+    fn ballot(&self, key: &NodeKey, step: BallotStep, block: &Block) -> SignedBallot {
+        let (height, block, validator) =
+            (block.header.height, block.header.id().ok(), *key.public_key());
+        Ballot { height, round: 0, step, block, valid_round: None, validator }
+            .sign(self.chain.federation, key)
+    }
+
+    fn voted(&self, block: Block, step: BallotStep, voters: &[Arc<NodeKey>]) -> DecidedBlock {
+        let vote = |key: &Arc<NodeKey>| {
+            (key.public_key().to_hex(), self.ballot(key, step, &block).signature.to_hex())
+        };
+        let votes = voters.iter().map(vote).collect();
+        DecidedBlock {
+            certificate: CommitCertificate { header: block.header, round: 0, votes },
+            transactions: block.transactions,
+        }
+    }
+
+    fn decide(&mut self, block: Block) -> Result<DecidedBlock, ChainError> {
+        self.chain.follow(self.voted(block, BallotStep::Precommit, &self.keys))
+    }
+
+    /// The first validator after a start, who is shown a block by the one whose turn it is.
+    fn shown(
+        &self,
+        block: &Block,
+        before: Effects,
+        echo: Option<SignedBallot>,
+    ) -> (Replica, Effects) {
+        let mut replica =
+            Replica::new(self.keys[0].clone(), self.chain.clone(), before.wal, before.guard);
+        let proposal = self.ballot(&self.keys[1], BallotStep::Propose, block);
+        let messages = [
+            (1, ReplicaMessage::Proposal(proposal, Box::new(block.clone()))),
+            (1, ReplicaMessage::Status { height: 0, yours: None }),
+            (2, ReplicaMessage::Status { height: 0, yours: echo }),
+        ];
+        for (from, message) in messages {
+            replica.receive(Moment::default(), *self.keys[from].public_key(), message, true);
+        }
+        let effects = replica.poll(Moment::default());
+        (replica, effects)
+    }
+}
+
+fn last_vote(effects: &Effects) -> Option<SignedBallot> {
+    effects
+        .messages
+        .iter()
+        .rev()
+        .find_map(|(_, it)| if let ReplicaMessage::Vote(vote) = it { Some(*vote) } else { None })
+}
+
+/// Every document that differs from `value` in one number or text, or has one more member.
+fn changed(value: &Value) -> Vec<Value> {
+    let with = |edit: &dyn Fn(&mut Value)| {
+        let mut copy = value.clone();
+        edit(&mut copy);
+        copy
+    };
+    match value {
+        Value::Number(number) => vec![json!(number.as_u64().unwrap() + 1)],
+        Value::String(text) => {
+            vec![json!(format!("{}{}", u8::from(text.starts_with('0')), &text[1..]))]
+        }
+        Value::Array(items) => {
+            let all = items
+                .iter()
+                .enumerate()
+                .flat_map(|(at, item)| changed(item).into_iter().map(move |new| (at, new)));
+            all.map(|(at, new)| with(&|it| it[at] = new.clone())).collect()
+        }
+        Value::Object(members) => {
+            let all = members.iter().flat_map(|(name, it)| {
+                changed(it).into_iter().map(move |new| (name.as_str(), new))
+            });
+            all.chain([("status", json!(1))])
+                .map(|(name, new)| with(&|it| it[name] = new.clone()))
+                .collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn nothing_in_a_genesis_document_or_a_block_can_be_changed_or_added() {
+    for document in changed(&json!(federation(4).1)) {
+        let read = serde_json::from_value::<SignedGenesis>(document.clone());
+        assert!(!read.is_ok_and(|it| it.verify().is_ok()), "{document}");
+    }
+    let mut four = Four::new();
+    let block = four.voted(four.block(1, something(1)), BallotStep::Precommit, &four.keys[1..]);
+    for document in changed(&json!(block)) {
+        let read = serde_json::from_value(document.clone());
+        assert!(!read.is_ok_and(|it| four.chain.follow(it).is_ok()), "{document}");
+    }
+    four.chain.follow(block.clone()).unwrap();
+    assert_eq!(four.chain.follow(block), Err(ChainError::Misplaced(1)));
+}
+
+#[test]
+fn only_precommits_of_a_quorum_of_the_real_validators_decide() {
+    let mut four = Four::new();
+    let (block, strangers) = (four.block(0, something(1)), federation(8).0.split_off(4));
+    let named = |voters: &[Arc<NodeKey>]| {
+        let mut block = block.clone();
+        block.header.validators = voters.iter().map(|key| *key.public_key()).collect();
+        four.voted(block, BallotStep::Precommit, voters)
+    };
+    let (alone, repeated) = (named(&four.keys[..1]), named(&vec![four.keys[0].clone(); 4]));
+    assert!(alone.certificate.verify().is_err() && repeated.certificate.verify().is_err());
+    let refused = [
+        named(&strangers),
+        four.voted(block.clone(), BallotStep::Precommit, &[&four.keys[..2], &strangers].concat()),
+        four.voted(block.clone(), BallotStep::Prevote, &four.keys),
+    ];
+    refused.into_iter().for_each(|block| assert!(four.chain.follow(block).is_err()));
+
+    // Nor can anybody undo a decision by adding to its votes.
+    let mut decided = four.voted(block, BallotStep::Precommit, &four.keys[1..]);
+    decided
+        .certificate
+        .votes
+        .extend([four.keys[0].public_key().to_hex(), "x".into()].map(|key| (key, "junk".into())));
+    assert_eq!(four.chain.follow(decided).unwrap().certificate.votes.len(), 3);
+}
+
+#[test]
+fn all_votes_do_not_make_a_block_good_that_breaks_the_rules() {
+    let mut four = Four::new();
+    let old = four.decide(four.block(1, something(1))).unwrap().transactions;
+    let good = four.block(1, something(2));
+    let forged = Transaction { author: *four.keys[2].public_key(), ..good.transactions[0].clone() };
+    let foreign = Transaction::sign([1; 32].into(), 2, something(2), &four.keys[1]).unwrap();
+    let strange =
+        Transaction::sign(four.chain.federation, 2, something(2), &NodeKey::from_secret(&[99; 32]))
+            .unwrap();
+    for transactions in
+        [old, vec![forged], vec![foreign], vec![strange], vec![good.transactions[0].clone(); 2]]
+    {
+        assert!(
+            four.decide(four.chain.block(good.header.maker, 1000, transactions).unwrap()).is_err()
+        );
+    }
+    let (mut earlier, mut orphan) = (good.clone(), good.clone());
+    (earlier.header.at_ms, orphan.header.parent) = (999, four.chain.federation);
+    assert!(four.decide(earlier).is_err() && four.decide(orphan).is_err());
+    let huge = Operation::Checkpoint {
+        note: "x".repeat(1 << 20),
+        key: good.header.maker,
+        consistency: vec![],
+    };
+    assert_eq!(
+        Transaction::sign(four.chain.federation, 2, huge, &four.keys[1]),
+        Err(ChainError::Form)
+    );
+    four.decide(good).unwrap();
+}
+
+#[test]
+fn a_motion_takes_a_majority_and_leaving_takes_nobody() {
+    let mut four = Four::new();
+    let key = *NodeKey::from_secret(&[99; 32]).public_key();
+    let admit =
+        Operation::Motion(Motion::Admit(Validator { key, identity: key, name: "new".into() }));
+    for (author, validators) in [(0, 4), (0, 4), (0, 4), (1, 4), (2, 5)] {
+        four.decide(four.block(author, admit.clone())).unwrap();
+        assert_eq!(four.chain.validators.len(), validators);
+    }
+    let expel = Operation::Motion(Motion::Expel(*four.keys[3].public_key()));
+    for (author, validators) in [(0, 5), (3, 4)] {
+        four.decide(four.block(author, expel.clone())).unwrap();
+        assert_eq!(four.chain.validators.len(), validators);
+    }
+    (0..20).for_each(|number| drop(four.decide(four.block(1, something(number))).unwrap()));
+    assert_eq!(four.chain.motions.len(), 8);
+}
+
+#[test]
+fn a_rewritten_log_finds_no_witness() {
+    let (mut four, identity) = (Four::new(), NodeKey::from_secret(&[50; 32]));
+    let checkpoint = |entries: &[u8], old_size| {
+        let size = entries.len() as u64;
+        let mut tree = Tree::new(size, |_| {
+            Ok::<_, Infallible>(entries.iter().map(|it| leaf_hash(&[*it])).collect())
+        });
+        let checkpoint = Checkpoint { log: [1; 16], size, root: tree.root().unwrap() };
+        let signed = identity.sign(KeyUse::Log, &checkpoint.signing_bytes());
+        let consistency = tree.consistency(old_size).unwrap().into_iter().map(Into::into).collect();
+        Operation::Checkpoint {
+            note: checkpoint.sign(&signed).note,
+            key: signed.public_key,
+            consistency,
+        }
+    };
+    four.decide(four.block(0, checkpoint(b"abc", 0))).unwrap();
+    for (author, entries) in [(0, "aXcde"), (0, "ab"), (0, "abX"), (0, "acde"), (1, "abcde")] {
+        assert!(
+            four.decide(four.block(author, checkpoint(entries.as_bytes(), 3))).is_err(),
+            "{entries}"
+        );
+    }
+    four.decide(four.block(0, checkpoint(b"abcde", 3))).unwrap();
+
+    let agreed = four.chain.checkpoint(four.chain.logs.keys().next().unwrap()).unwrap();
+    let (line, witness) =
+        (Witness::cosign(&four.keys[1], &agreed, 7), Witness(*four.keys[1].public_key()));
+    assert!(witness.has_signed(&agreed, &line));
+    assert!(!Witness(*four.keys[2].public_key()).has_signed(&agreed, &line));
+    assert!(!witness.has_signed(&Checkpoint { size: 4, ..agreed }, &line));
+}
+
+#[test]
+fn whatever_a_validator_has_forgotten_it_casts_no_second_vote() {
+    let four = Four::new();
+    let (first, second) = (four.block(1, something(1)), four.block(1, something(2)));
+    let before = || four.shown(&first, Effects::default(), None).1;
+    let vote = last_vote(&before());
+    assert_eq!(vote.unwrap().ballot.block, first.header.id().ok());
+    let (_, again) = four.shown(&second, before(), None);
+    assert_eq!((last_vote(&again), again.evidence.len()), (vote, 1));
+
+    let mut diverged = before();
+    diverged.wal[0] = WalEntry::Timeout(0, BallotStep::Propose);
+    let old_store = Effects { wal: Vec::new(), ..before() };
+    for (memory, echo) in [(diverged, None), (old_store, None), (Effects::default(), vote)] {
+        let (replica, effects) = four.shown(&second, memory, echo);
+        assert!(replica.abstention().is_some() && last_vote(&effects).is_none());
+    }
+}
+
+#[test]
+fn nobody_is_silenced_or_accused_with_a_ballot_that_they_did_not_sign() {
+    let four = Four::new();
+    let block = four.block(1, something(1));
+    let vote = four.ballot(&four.keys[0], BallotStep::Prevote, &block);
+    let forged = SignedBallot { ballot: Ballot { block: None, ..vote.ballot }, ..vote };
+    assert_eq!(last_vote(&four.shown(&block, Effects::default(), Some(forged)).1), Some(vote));
+    for other in [forged, vote, four.ballot(&four.keys[0], BallotStep::Precommit, &block)] {
+        assert!(!Equivocation(vote, other).is_valid(four.chain.federation));
+    }
+}
+
+#[test]
+fn a_block_from_the_future_gets_no_vote() {
+    let four = Four::new();
+    let mut block = four.block(1, something(1));
+    block.header.at_ms = 3_600_000;
+    assert_eq!(
+        last_vote(&four.shown(&block, Effects::default(), None).1).unwrap().ballot.block,
+        None
+    );
+}

@@ -1,0 +1,66 @@
+//! Cosignatures: a witness says that a checkpoint continues all that it has seen of the log (C2SP
+//! tlog-cosignature, Ed25519).
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use sha2::{Digest as _, Sha256};
+
+use super::Checkpoint;
+use crate::bytes::to_hex;
+use crate::identity::{KeyUse, NodeKey, PublicKey, Signature};
+
+/// The kind of signature: Ed25519, over the text and a time.
+const COSIGNATURE: u8 = 4;
+
+/// A witness. It is shown in the form in which tools for signed notes are told whom to trust.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Witness(pub PublicKey);
+
+impl Witness {
+    /// The line that `key` adds to a note of this checkpoint, `at_s` seconds after the Unix epoch.
+    pub fn cosign(key: &NodeKey, checkpoint: &Checkpoint, at_s: u64) -> String {
+        let witness = Self(*key.public_key());
+        let signed = key.sign(KeyUse::Cosignature, &statement(checkpoint, at_s));
+        let bytes = [&witness.id()[..], &at_s.to_be_bytes(), &signed.signature.0].concat();
+        format!("\u{2014} {} {}", witness.name(), STANDARD.encode(bytes))
+    }
+
+    /// Whether `line` is its cosignature of this checkpoint.
+    pub fn has_signed(&self, checkpoint: &Checkpoint, line: &str) -> bool {
+        let verify = || {
+            let (name, bytes) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
+            let bytes = STANDARD.decode(bytes).ok().filter(|_| name == self.name())?;
+            let (at_s, signature) = bytes.strip_prefix(&self.id())?.split_first_chunk()?;
+            let statement = statement(checkpoint, u64::from_be_bytes(*at_s));
+            let signature = Signature(signature.try_into().ok()?);
+            self.0.verify(KeyUse::Cosignature, &statement, &signature).ok()
+        };
+        verify().is_some()
+    }
+
+    /// Its name in a note.
+    pub fn name(&self) -> String {
+        format!("bizra-witness/{}", self.0.node_id())
+    }
+
+    fn key(&self) -> Vec<u8> {
+        [&[COSIGNATURE], &self.0.as_bytes()[..]].concat()
+    }
+
+    fn id(&self) -> [u8; 4] {
+        let hash = Sha256::digest([self.name().as_bytes(), b"\n", &self.key()].concat());
+        [hash[0], hash[1], hash[2], hash[3]]
+    }
+}
+
+fn statement(checkpoint: &Checkpoint, at_s: u64) -> Vec<u8> {
+    format!("time {at_s}\n{}", checkpoint.text()).into_bytes()
+}
+
+impl fmt::Display for Witness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{}+{}", self.name(), to_hex(&self.id()), STANDARD.encode(self.key()))
+    }
+}
