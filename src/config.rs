@@ -475,6 +475,8 @@ pub struct GossipConfig {
     pub mdns: bool,
     /// The most time that checks of other members' answers take, in percent; 0 is none.
     pub check_percent: u32,
+    /// The least time between two checkpoints of the log that a founded federation is asked to witness.
+    pub witness_seconds: u64,
 }
 
 impl Default for GossipConfig {
@@ -485,6 +487,7 @@ impl Default for GossipConfig {
             parallel: 2,
             mdns: true,
             check_percent: 5,
+            witness_seconds: 60,
         }
     }
 }

@@ -106,6 +106,7 @@ pub mod http {
     pub mod auth;
     mod backends;
     mod body;
+    mod chain;
     mod constitution;
     mod decisions;
     mod docs;
@@ -152,6 +153,7 @@ pub mod cli {
     mod audit;
     mod backup;
     pub mod bizra;
+    mod chain;
     pub mod chaos;
     pub mod client;
     pub mod commands;

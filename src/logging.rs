@@ -54,7 +54,8 @@ pub fn start(log: &LogConfig, telemetry: &TelemetryConfig) -> Result<(), Logging
         None => "",
     };
     // The other complains of every network without multicast, again and again.
-    let quiet = "ractor=warn,libp2p_mdns=off";
+    // And the third logs each vote.
+    let quiet = "ractor=warn,libp2p_mdns=off,arc_malachitebft=off";
     let filter = EnvFilter::builder().parse(format!("{quiet},{}{spans}", log.filter));
     let filter = filter
         .map_err(|error| fail("log.filter", format!("log.filter: {:?}: {error}", log.filter)))?;

@@ -22,6 +22,7 @@ use crate::adapters::constitution_file::read;
 use crate::adapters::keystore::Keystore;
 use crate::adapters::lock::DirLock;
 use crate::adapters::p2p::link::PeerPlace;
+use crate::adapters::p2p::membership::Membership;
 use crate::adapters::process;
 use crate::adapters::store::{Store, StoreError, free_bytes};
 use crate::address_file;
@@ -246,7 +247,9 @@ async fn assemble<T>(
     inference_children.push(router_child);
     let inference_child = plan.group(plan::INFERENCE, inference_children);
 
+    let membership = Membership::default();
     let gossip_actor = gossip::GossipActor {
+        membership: membership.clone(),
         config: config.gossip.clone(),
         identity: identity.clone(),
         inference: inference.clone(),
@@ -262,7 +265,9 @@ async fn assemble<T>(
     };
     let (gossip_child, gossip) = plan.actor(gossip::NAME, move || gossip_actor.clone());
 
+    let witness_every = Duration::from_secs(config.gossip.witness_seconds);
     let consensus_actor = consensus::ConsensusActor {
+        chain: consensus::ChainSetup::new(membership.clone(), data_dir.clone(), witness_every),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),

@@ -1,19 +1,25 @@
-//! Decides on proposals. A node that is alone is the only validator: it judges a proposal, signs the
-//! decision, and puts both on disk at once. The rules are in `domain::consensus` and
-//! `domain::federation`.
+//! Decides on proposals. In a founded federation the validators agree on blocks: the driver runs a replica of
+//! `bizra-consensus`, by the rules of `domain::chain`. Otherwise the node is the only validator: it judges a
+//! proposal, signs the decision (`domain::consensus`), and puts both on disk at once.
 //!
 //! What is acknowledged is on disk, so a restart loses nothing. What could not be decided is not kept,
 //! and can be proposed again.
 
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout_at;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::actor::{Actor, Failure, MessageContext};
+use crate::adapters::p2p::membership::Membership;
 use crate::adapters::store::{ProposalKept, Store, StoreError};
+use crate::domain::chain::{Operation, Transaction};
 use crate::domain::consensus::{Decision, SignedDecision};
 use crate::domain::constitution::Constitution;
 use crate::domain::digest::Digest;
@@ -21,23 +27,80 @@ use crate::domain::federation::{
     PAGE_MAX, Proposal, ProposalBounds, ProposalId, ProposalOutcome, RecordedProposal, record,
 };
 use crate::domain::gate::{Action, ContentFacts, ContentType, GateInput, Receipt, Surroundings};
+use crate::domain::gossip::GossipMode;
 use crate::domain::identity::{KeyUse, PublicKey, Signed};
 use crate::domain::profile::GateProfile;
 use crate::domain::reject::RejectCode;
 use crate::domain::trust::Reputation;
 use crate::gate_runner::GateRunner;
 use crate::messages::addr::{Addr, Deadline};
-use crate::messages::consensus::{ConsensusError, ConsensusMsg};
+use crate::messages::consensus::{ChainStatus, ConsensusError, ConsensusMsg};
 use crate::messages::event::{ConsensusEvent, Event, Events};
 use crate::messages::identity::IdentityMsg;
 use crate::metrics::FederationMeter;
 
+use driver::{ChainOrder, Driver};
+
+mod driver;
+mod founding;
+mod links;
+
 /// The actor's name.
 pub const NAME: &str = "consensus";
 
-/// The consensus actor of a node that is alone.
+/// Time for the gates to judge a pattern of another member.
+const JUDGE_WAIT: Duration = Duration::from_secs(2);
+/// So long before the deadline a caller is told why nothing is decided.
+const EXPLAIN_WAIT: Duration = Duration::from_millis(500);
+
+/// What all incarnations share for the chain: callers wait on across a restart, and only one driver may sign.
+#[derive(Clone, Debug)]
+pub struct ChainSetup {
+    membership: Membership,
+    data_dir: PathBuf,
+    witness_every: Duration,
+    orders: mpsc::Sender<ChainOrder>,
+    taken: Arc<Mutex<mpsc::Receiver<ChainOrder>>>,
+    lease: Arc<Mutex<()>>,
+}
+
+impl ChainSetup {
+    /// The guard against signing twice is kept in `data_dir`. `witness_every` is the least time between two
+    /// checkpoints of the log that are offered.
+    pub fn new(membership: Membership, data_dir: PathBuf, witness_every: Duration) -> Self {
+        let (orders, taken) = mpsc::channel(ConsensusActor::WAITING_MAX);
+        Self {
+            membership,
+            data_dir,
+            witness_every,
+            orders,
+            taken: Arc::new(Mutex::new(taken)),
+            lease: Arc::default(),
+        }
+    }
+}
+
+/// That a validator's gates refuse a pattern.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Objection {
+    proposal: Digest,
+    reason: String,
+}
+
+/// What one incarnation has.
+#[derive(Debug)]
+pub struct ConsensusState {
+    /// The last height of the decisions made alone, held while the next is made. The store refuses any but the
+    /// next, also from work of an earlier incarnation.
+    last: Arc<Mutex<u64>>,
+    driver: AbortOnDropHandle<Result<(), Failure>>,
+}
+
+/// The consensus actor.
 #[derive(Clone, Debug)]
 pub struct ConsensusActor {
+    /// Its part in a federation.
+    pub chain: ChainSetup,
     /// Signs proposals and decisions.
     pub identity: Addr<IdentityMsg>,
     /// Judges proposals.
@@ -56,26 +119,32 @@ pub struct ConsensusActor {
 
 impl Actor for ConsensusActor {
     type Msg = ConsensusMsg;
-    /// The last height, held while the next decision is made. The store refuses any but the next, also
-    /// from work of an earlier incarnation.
-    type State = Arc<Mutex<u64>>;
+    type State = ConsensusState;
 
     async fn start(&self) -> Result<Self::State, Failure> {
         let height = self.store.run_blocking(Store::decisions).await?.height;
         self.meter.reached(height);
-        Ok(Arc::new(Mutex::new(height)))
+        let driver = AbortOnDropHandle::new(tokio::spawn(Box::pin(Driver::run(self.clone()))));
+        Ok(ConsensusState { last: Arc::new(Mutex::new(height)), driver })
+    }
+
+    async fn check(&self, state: &mut Self::State) -> Result<(), Failure> {
+        if state.driver.is_finished() {
+            (&mut state.driver).await??;
+        }
+        Ok(())
     }
 
     async fn handle(
         &self,
         message: ConsensusMsg,
         context: MessageContext,
-        last: &mut Self::State,
+        state: &mut Self::State,
     ) -> Result<(), Failure> {
         let (consensus, deadline) = (self.clone(), context.deadline());
         match message {
             ConsensusMsg::Propose { proposal, reply } => {
-                let last = Arc::clone(last);
+                let last = Arc::clone(&state.last);
                 context.spawn(async move {
                     // Goes on when the caller leaves: what was begun is decided.
                     let record = consensus.propose(*proposal, &last, deadline).await;
@@ -94,6 +163,31 @@ impl Actor for ConsensusActor {
                     consensus.store.run_blocking(move |store| store.proposals(&page)).await;
                 reply.send(listed.map_err(failed));
             }),
+            ConsensusMsg::Status { reply } => context.spawn(async move {
+                reply.send(consensus.status(deadline).await);
+            }),
+            ConsensusMsg::Found { name, threshold, reply } => context.spawn(async move {
+                reply.send(consensus.found(name, threshold, deadline).await);
+            }),
+            ConsensusMsg::SignDraft { id, reply } => context.spawn(async move {
+                reply.send(consensus.sign_draft(id, deadline).await);
+            }),
+            ConsensusMsg::Back { motion, reply } => context.spawn(async move {
+                reply.send(consensus.back(motion, deadline).await);
+            }),
+            ConsensusMsg::Resign { reply } => context.spawn(async move {
+                reply.send(consensus.resign(deadline).await);
+            }),
+            ConsensusMsg::Blocks { first, reply } => context.spawn_blocking(move || {
+                let store = consensus.store;
+                let page = store.chain().and_then(|kept| {
+                    kept.state.map_or(Ok(Vec::new()), |it| store.blocks(it.federation, first))
+                });
+                reply.send(page.map_err(failed));
+            }),
+            ConsensusMsg::Witnessed { reply } => context.spawn_blocking(move || {
+                reply.send(consensus.store.chain().map(|kept| kept.witnessed).map_err(failed));
+            }),
             ConsensusMsg::Decisions { reply } => context.spawn(async move {
                 reply.send(consensus.store.run_blocking(Store::decisions).await.map_err(failed));
             }),
@@ -109,7 +203,12 @@ impl ConsensusActor {
         last: &Mutex<u64>,
         deadline: Deadline,
     ) -> Result<RecordedProposal, ConsensusError> {
-        if let Some(known) = self.find(proposal.id()).await? {
+        let status = self.status(deadline).await?;
+        // What this node committed alone is new to a federation.
+        let is_settled = |it: &RecordedProposal| {
+            !status.is_federated() || it.mode() == GossipMode::Federated || it.height().is_none()
+        };
+        if let Some(known) = self.find(proposal.id()).await?.filter(is_settled) {
             self.meter.proposal("repeated");
             return Ok(known);
         }
@@ -148,6 +247,14 @@ impl ConsensusActor {
                 ProposalKept::New | ProposalKept::Behind(_) => Ok(record),
             };
         }
+        if status.is_federated() {
+            return Box::pin(self.put_to_the_vote(
+                recorded(proposal, ProposalOutcome::Expired)?,
+                status,
+                deadline,
+            ))
+            .await;
+        }
         let locked = timeout_at(deadline.instant(), last.lock()).await;
         let mut last = locked.map_err(|_| unavailable("others are decided first"))?;
         // Ends at the deadline at the latest, since signing does.
@@ -168,7 +275,81 @@ impl ConsensusActor {
         }
     }
 
-    /// Judges it as what its proposer sent, which is this node itself.
+    async fn put_to_the_vote(
+        &self,
+        record: RecordedProposal,
+        status: ChainStatus,
+        deadline: Deadline,
+    ) -> Result<RecordedProposal, ConsensusError> {
+        if !status.has_vote() || status.constitution != Some(record.constitution) {
+            return Err(ConsensusError::Conflict(status.summary));
+        }
+        if let Some(Objection { reason, .. }) =
+            self.submit(Operation::Pattern((&record).into()), deadline).await?
+        {
+            // It is not kept: the others may think otherwise tomorrow.
+            self.meter.proposal("rejected");
+            let reason = format!("too many validators refuse it; one says: {reason:.300}");
+            let outcome =
+                ProposalOutcome::Rejected { code: "RejectByValidators".to_owned(), reason };
+            return Ok(RecordedProposal { outcome, ..record });
+        }
+        self.find(record.id()).await?.ok_or_else(|| unavailable("its record is no longer kept"))
+    }
+
+    /// Asks the driver, and that of the next incarnation if this one ends.
+    async fn order<T>(
+        &self,
+        deadline: Deadline,
+        order: impl Fn(oneshot::Sender<T>) -> ChainOrder,
+    ) -> Result<T, ConsensusError> {
+        let answered = async {
+            loop {
+                let (reply, answer) = oneshot::channel();
+                // The receiver lives as long as the sender.
+                let _ = self.chain.orders.send(order(reply)).await;
+                if let Ok(answer) = answer.await {
+                    return answer;
+                }
+            }
+        };
+        timeout_at(deadline.instant(), answered)
+            .await
+            .map_err(|_| unavailable("the chain is not being followed"))
+    }
+
+    async fn status(&self, deadline: Deadline) -> Result<ChainStatus, ConsensusError> {
+        self.order(deadline, ChainOrder::Status).await
+    }
+
+    /// Waits until a block holds the operation, or too many object.
+    async fn submit(
+        &self,
+        operation: Operation,
+        deadline: Deadline,
+    ) -> Result<Option<Objection>, ConsensusError> {
+        let submit = |reply| ChainOrder::Submit(Box::new(operation.clone()), reply);
+        match self.order(deadline.earlier_by(EXPLAIN_WAIT), submit).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(ConsensusError::Undecided(self.status(deadline).await?.summary)),
+        }
+    }
+
+    /// What the own gates have against a transaction of another member. What is malformed the chain's rules refuse.
+    async fn object_to(&self, transaction: &Transaction) -> Option<Objection> {
+        let proposal = transaction.pattern()?.proposal().ok()?;
+        let judged = self
+            .judge(&proposal, transaction.author, (self.now_ms)(), Deadline::after(JUDGE_WAIT))
+            .await;
+        let reason = match judged {
+            Ok((receipt, _)) if receipt.passed() => return None,
+            Ok((receipt, _)) => receipt.reason().unwrap_or_default(),
+            Err(error) => error.to_string(),
+        };
+        Some(Objection { proposal: proposal.id().0.into(), reason })
+    }
+
+    /// Judges it as what its proposer sent.
     async fn judge(
         &self,
         proposal: &Proposal,

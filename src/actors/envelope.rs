@@ -433,6 +433,10 @@ impl EnvelopeService {
         let Some((index, hashes, checkpoint)) = proven.map_err(unavailable)? else {
             return Ok(None);
         };
+        let witnessed = self.store.run_blocking(move |store| store.prove_witnessed(index)).await;
+        if let Some(witnessed) = witnessed.map_err(unavailable)? {
+            return Ok(Some(witnessed));
+        }
         let checkpoint = self.sign_checkpoint(checkpoint, deadline).await?.note;
         Ok(Some(InclusionProof { index, hashes, checkpoint }))
     }

@@ -11,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::actor::{Actor, Failure, MessageContext};
 use crate::adapters::p2p::link::{BadAnswer, PeerPlace, ProvenAnswer};
+use crate::adapters::p2p::membership::Membership;
 use crate::adapters::store::Store;
 use crate::config::GossipConfig;
 use crate::domain::inference::request::RequestLimits;
@@ -49,6 +50,8 @@ pub struct GossipActor {
     pub gates: GateRunner,
     /// Keeps the roster.
     pub store: Arc<Store>,
+    /// Where other actors find the network and the members.
+    pub membership: Membership,
     /// Where the router finds members that answer prompts.
     pub places: Vec<PeerPlace>,
     /// What the router says of their answers; one incarnation at a time reads it.
@@ -76,6 +79,10 @@ impl Drop for GossipState {
         // Nobody looks after the members until the next incarnation does.
         self.federation.vacate();
         self.federation.network.send_replace(None);
+        self.federation
+            .actor
+            .membership
+            .send_modify(|view| view.iter_mut().for_each(|view| view.network = None));
     }
 }
 

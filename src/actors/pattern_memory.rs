@@ -176,13 +176,13 @@ impl PatternMemoryActor {
     ) -> Result<Arc<Pattern>, MemoryError> {
         let elevation = match &record.outcome {
             ProposalOutcome::Rejected { .. } | ProposalOutcome::Expired => None,
-            ProposalOutcome::Committed(_) if record.proposal.pattern_id() != id.to_string() => None,
-            ProposalOutcome::Committed(_) => {
-                let certificate = record.verify().map_err(unavailable)?;
-                Some(Elevation {
+            _ if record.proposal.pattern_id() != id.to_string() => None,
+            ProposalOutcome::Committed(_) | ProposalOutcome::Agreed(_) => {
+                record.verify().map_err(unavailable)?;
+                record.height().map(|height| Elevation {
                     proposal: record.id(),
-                    height: certificate.height(),
-                    validators: 1,
+                    height,
+                    validators: record.validators().len().try_into().unwrap_or_default(),
                     at_ms: (self.now_ms)(),
                 })
             }

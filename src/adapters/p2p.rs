@@ -35,6 +35,7 @@ use pending::PendingLimit;
 use relay::{Paths, Served};
 
 pub mod link;
+pub mod membership;
 mod nearby;
 mod pending;
 mod relay;
@@ -143,6 +144,13 @@ pub struct P2pNetwork {
 impl std::fmt::Debug for P2pNetwork {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("P2pNetwork").field("peer_id", &self.peer_id).finish_non_exhaustive()
+    }
+}
+
+/// Clones of one network are equal.
+impl PartialEq for P2pNetwork {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.task, &other.task)
     }
 }
 

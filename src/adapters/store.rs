@@ -33,6 +33,7 @@ use crate::domain::replay::Nonce;
 use crate::domain::tlog::Hash;
 
 mod about;
+mod chain;
 mod copy;
 mod federation;
 mod log;
@@ -41,13 +42,16 @@ mod preferences;
 mod proposals;
 mod replay;
 mod reputations;
+mod rows;
 mod tree;
 mod writer;
 
 use about::Place;
+pub use chain::KeptChain;
 pub use copy::snapshot;
 pub use patterns::{LoadedPatterns, Mended, PatternBatch, Written};
 pub use proposals::ProposalKept;
+pub use rows::{RowBatch, RowTable};
 use writer::{Op, Waiting, WriteJob, WriteOutcome, Writer};
 
 /// Name of the file in the data directory.

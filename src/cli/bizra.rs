@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::cli::args::parse_duration;
 use crate::cli::backup::{BackupArgs, RestoreArgs};
+use crate::cli::chain::{BlockCommand, GenesisCommand, VoteCommand};
 use crate::cli::doctor::DoctorArgs;
 use crate::cli::engine::EngineCommand;
 use crate::cli::generate::GenerateArgs;
@@ -35,7 +36,8 @@ A running node is found by its data directory, on whichever port it listens, wit
 certificate. Another one is named with --url; its certificate is then verified by --ca, or by what
 this machine trusts.
 
-With --json every command but top, completions and man prints one JSON value, failures as {error, code}.
+With --json every command but top, completions, man and block export prints one JSON value, failures
+as {error, code}.
 
 Exit codes: 0 as it should be, 1 refused or failed, 2 wrong usage, 3 no node answers, 130 interrupted.";
 
@@ -136,6 +138,19 @@ pub(super) enum Command {
     },
     /// Leave the federation
     Leave,
+    /// Found the federation, so that its members decide together; alone it shows who has signed
+    Genesis {
+        #[command(subcommand)]
+        command: Option<GenesisCommand>,
+    },
+    /// List the validators and the open motions, or vote for one; it takes more than half of them
+    Vote {
+        #[command(subcommand)]
+        command: Option<VoteCommand>,
+    },
+    /// Export what the federation has decided, or check that without a node
+    #[command(subcommand)]
+    Block(BlockCommand),
     /// Show how the node takes part in its federation, propose patterns, check decisions
     #[command(subcommand)]
     Federation(FederationCommand),
@@ -175,6 +190,9 @@ pub(super) enum EnvelopeCommand {
         /// Who signs for that log, as the node shows it at /log/key [default: who signed the envelope]
         #[arg(long, value_name = "KEY", requires = "proof")]
         log_key: Option<String>,
+        /// What genesis export or block export printed: check also that this federation witnessed the log
+        #[arg(long, value_name = "FILE", requires = "proof")]
+        witnesses: Option<PathBuf>,
     },
     /// Print what an envelope says, without checking it
     Inspect {

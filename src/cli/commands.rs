@@ -16,9 +16,9 @@ use crate::cli::envelope::{Claims, LogClaim};
 use crate::cli::fetch::installed_model_of_node;
 use crate::cli::models::ModelsArgs;
 use crate::cli::{
-    audit, backup, constitution, doctor, engine, envelope, federation, generate, identity, launch,
-    manual, models, patterns, preferences, printable, replay, run as conversation, show, tlog,
-    token, top,
+    audit, backup, chain, constitution, doctor, engine, envelope, federation, generate, identity,
+    launch, manual, models, patterns, preferences, printable, replay, run as conversation, show,
+    tlog, token, top,
 };
 use crate::domain::fault::Fault;
 use crate::domain::inference::recorded::AskedAgain;
@@ -94,6 +94,9 @@ async fn carry_out(
         Command::Identity(command) => identity::run(command, target, say).await,
         Command::Patterns(command) => patterns::run(command, &target.client()?, say).await,
         Command::Federation(command) => federation::run(command, target, say).await,
+        Command::Genesis { command } => chain::genesis(command, target, say).await,
+        Command::Vote { command } => chain::vote(command, &target.client()?, say).await,
+        Command::Block(command) => chain::block(command, target, say).await,
         Command::Invite(args) => federation::invite(args, &target.client()?, say).await,
         Command::Join { invitation } => {
             federation::join(&invitation.join(" "), &target.client()?, say).await
@@ -150,7 +153,7 @@ async fn handle_envelope(
     say: &mut Say<'_>,
 ) -> Result<u8, CliError> {
     match command {
-        EnvelopeCommand::Verify { file, at, signer, proof, log_key } => {
+        EnvelopeCommand::Verify { file, at, signer, proof, log_key, witnesses } => {
             let at = match at.as_deref().map(str::parse::<Timestamp>) {
                 None => Timestamp::now(),
                 Some(Ok(at)) => at,
@@ -160,7 +163,9 @@ async fn handle_envelope(
                 }
             };
             let signer = signer.as_deref().map(envelope::signer).transpose()?;
-            let proof = proof.map(|file| LogClaim::read(&file, log_key.as_deref())).transpose()?;
+            let proof = proof
+                .map(|file| LogClaim::read(&file, log_key.as_deref(), witnesses.as_deref()))
+                .transpose()?;
             let (mut input, at_ms) = (open(&file)?, at.as_millisecond());
             let claims = Claims { signer, log: proof };
             Ok(envelope::verify(&mut *input, say.out, at_ms, &claims, say.is_json)?)

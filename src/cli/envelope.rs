@@ -5,16 +5,18 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use crate::cli::chain;
 use crate::cli::client::CliError;
 use crate::cli::commands::open;
 use crate::cli::printable;
+use crate::domain::chain::{ChainState, quorum};
 use crate::domain::digest::domain_separated_digest;
 use crate::domain::envelope::{ENVELOPE_BYTES_MAX, Options, VerifyReport, examine, verify::read};
 use crate::domain::id::NodeId;
 use crate::domain::identity::PublicKey;
 use crate::domain::json::canonical;
 use crate::domain::reject::RejectCode;
-use crate::domain::tlog::{InclusionProof, LogKey, ProofError, entry_of};
+use crate::domain::tlog::{InclusionProof, LogKey, ProofError, Witness, entry_of};
 
 /// Exit code: the envelope is valid, or could be shown.
 pub const VALID: u8 = 0;
@@ -67,6 +69,8 @@ pub struct LogClaim {
     proof: String,
     /// Who signs for the log; `None` is who signed the envelope.
     key: Option<LogKey>,
+    /// The federation whose validators are to have cosigned.
+    witnesses: Option<ChainState>,
 }
 
 impl LogClaim {
@@ -74,11 +78,18 @@ impl LogClaim {
     ///
     /// # Errors
     /// When it cannot be read, or `key` is none.
-    pub(super) fn read(file: &Path, key: Option<&str>) -> Result<Self, CliError> {
+    pub(super) fn read(
+        file: &Path,
+        key: Option<&str>,
+        witnesses: Option<&Path>,
+    ) -> Result<Self, CliError> {
+        let witnesses = witnesses.map(chain::replay).transpose()?.transpose();
+        let witnesses =
+            witnesses.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
         let key = key.map(log_key).transpose()?;
         // What is no text is no proof either.
         let proof = String::from_utf8_lossy(&read_bounded(&mut *open(file)?)?).into_owned();
-        Ok(Self { proof, key })
+        Ok(Self { proof, key, witnesses })
     }
 
     /// Adds the outcome to the report of an envelope that is valid by itself.
@@ -104,7 +115,21 @@ impl LogClaim {
                 let error = "the proof is of another log than --log-key".to_owned();
                 return Err((RejectCode::RejectSignature, error));
             }
-            Ok(format!("entry {} of {}", proof.index + 1, checkpoint.size))
+            let place = format!("entry {} of {}", proof.index + 1, checkpoint.size);
+            let Some(federation) = &self.witnesses else { return Ok(place) };
+            let has_signed = |key: &PublicKey| {
+                signed.note.lines().any(|line| Witness(*key).has_signed(&checkpoint, line))
+            };
+            let found = federation.keys().into_iter().filter(has_signed).count();
+            // With the node itself they are a quorum, so that an honest one is among them.
+            let needed = (quorum(federation.validators.len()) - 1).max(1);
+            if found < needed {
+                let error = format!(
+                    "{found} of these witnesses cosigned, and it takes {needed}; export the proof of a new answer again in a minute"
+                );
+                return Err((RejectCode::RejectSignature, error));
+            }
+            Ok(format!("{place}, cosigned by {found} of the federation"))
         };
         match check() {
             Ok(place) => report.pass("log", Some(place)),

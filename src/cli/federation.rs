@@ -10,6 +10,7 @@ use crate::cli::bizra::{FederationCommand, InviteArgs};
 use crate::cli::client::{CliError, NodeClient, NodeTarget};
 use crate::cli::commands::{Say, read_json};
 use crate::cli::show;
+use crate::domain::chain::CommitCertificate;
 use crate::domain::consensus::SignedDecision;
 use crate::domain::federation::RecordedProposal;
 
@@ -163,9 +164,13 @@ pub(super) async fn forgive(
 }
 
 /// The node id of the member of this name or node id, of which its beginning is enough.
-async fn find_member(node: &str, client: &NodeClient) -> Result<String, CliError> {
-    let all = client.get(&["federation", "peers"]).await?;
-    let peers = all["peers"].as_array().into_iter().flatten();
+pub(super) async fn find_member(node: &str, client: &NodeClient) -> Result<String, CliError> {
+    find_among(node, &client.get(&["federation", "peers"]).await?["peers"])
+}
+
+/// The same among these machines.
+pub(super) fn find_among(node: &str, all: &Value) -> Result<String, CliError> {
+    let peers = all.as_array().into_iter().flatten();
     let is_meant = |peer: &&Value| {
         let begins = peer["node_id"].as_str().is_some_and(|id| id.starts_with(node));
         peer["name"] == node || (begins && node.len() >= SHORT_ID_DIGITS)
@@ -201,19 +206,21 @@ fn named(peer: &Value) -> String {
 fn verdict(value: &Value) -> Value {
     let checked = if value.get("certificate").is_some() {
         RecordedProposal::from_json(value)
-            .and_then(|record| record.verify().cloned())
+            .and_then(|record| record.verify().map(|()| record.to_json()["certificate"].take()))
             .map_err(|error| error.to_string())
     } else {
         let read = SignedDecision::from_json(value);
-        let verify = |read: SignedDecision| read.verify().map(|()| read);
+        let verify = |read: SignedDecision| read.verify().map(|()| read.to_json());
         read.and_then(verify).map_err(|error| error.to_string())
     };
     match checked {
         Ok(certificate) => {
-            let mut shown = certificate.to_json();
+            let block = serde_json::from_value::<CommitCertificate>(certificate.clone()).ok();
+            let votes = block.and_then(|it| it.verify().ok()).map_or(1, |it| it.votes.len());
+            let mut shown = certificate.get("header").unwrap_or(&certificate).clone();
             if let Some(members) = shown.as_object_mut() {
                 members.remove("votes");
-                members.insert("votes_received".into(), 1.into());
+                members.insert("votes_received".into(), votes.into());
                 members.insert("valid".into(), true.into());
                 members.insert("reason".into(), Value::Null);
             }

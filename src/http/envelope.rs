@@ -228,9 +228,11 @@ pub(super) async fn verify(
 #[utoipa::path(
     get,
     path = "/api/v1/pci/envelope/{id}",
-    params(("id" = EnvelopeIdText, Path, description = "Id of the envelope.")),
+    params(("id" = EnvelopeIdText, Path, description = "Id of the envelope."), FormatQuery),
     responses(
-        (status = 200, body = FoundSchema),
+        (status = 200, content(
+            (FoundSchema = "application/json"), (AttestationSchema = "application/vnd.dsse.envelope.v1+json"),
+        )),
         (status = 404, description = "This node made no such envelope."),
     ),
 )]
@@ -238,7 +240,14 @@ pub(super) async fn find(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<String>, PathRejection>,
-) -> Result<Json<Value>, ApiError> {
+    query: Result<Query<FormatQuery>, QueryRejection>,
+    headers: hyper::HeaderMap,
+) -> Result<Response, ApiError> {
+    let accepted = headers.get(hyper::header::ACCEPT).and_then(|value| value.to_str().ok());
+    if query?.format.is_some() || accepted.is_some_and(|it| it.starts_with(DSSE)) {
+        let attestation = attest(State(app), RequestDeadline(deadline), id).await?;
+        return Ok(([(CONTENT_TYPE, DSSE)], attestation).into_response());
+    }
     let logged = logged(&app, deadline, id).await?;
     let mut answer = logged.head.to_json();
     if let Some(fields) = answer.as_object_mut() {
@@ -246,7 +255,25 @@ pub(super) async fn find(
         let envelope = logged.envelope.map(|sealed| Value::clone(&sealed.json));
         fields.insert("envelope".into(), envelope.unwrap_or_default());
     }
-    Ok(Json(answer))
+    Ok(Json(answer).into_response())
+}
+
+const DSSE: &str = "application/vnd.dsse.envelope.v1+json";
+
+/// In which form an envelope is wanted.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct FormatQuery {
+    /// `dsse` answers as `/attestation` does; so does that media type in `Accept`.
+    #[param(inline, nullable = false)]
+    format: Option<ExportFormat>,
+}
+
+/// A form for other tools.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum ExportFormat {
+    Dsse,
 }
 
 /// Gives an envelope to tools for supply chains.

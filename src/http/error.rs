@@ -334,6 +334,10 @@ impl From<ConsensusError> for ApiError {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", reason)
                     .with_details(RejectCode::RejectQuota.as_str())
             }
+            ConsensusError::Conflict(reason) => {
+                Self::new(StatusCode::CONFLICT, "FEDERATION_CONFLICT", reason)
+            }
+            ConsensusError::Undecided(_) => Self::unavailable("UNDECIDED", error.to_string()),
             ConsensusError::Copied => Self::unavailable("STORE_COPIED", error.to_string()),
             ConsensusError::Unavailable(inner) => Self::unavailable(
                 "CONSENSUS_UNAVAILABLE",

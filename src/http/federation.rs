@@ -1,5 +1,7 @@
 //! The federation: who is known, what is proposed, and what was decided.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
@@ -85,7 +87,7 @@ pub(super) struct FederationStatus {
     /// Patterns that a decision speaks for that is kept.
     decided_count: u64,
     /// Proposals that wait for a decision.
-    pending_count: u64,
+    pending_count: usize,
     /// How many vote.
     validators: usize,
     /// How many of them may lie.
@@ -114,6 +116,7 @@ pub(super) async fn status(
         app.handles.pattern_memory.count(deadline),
     );
     let (view, decisions, active) = (view?, decisions??, active?);
+    let chain = app.handles.consensus.status(deadline).await??;
     Ok(Json(FederationStatus {
         connected: view.is_connected,
         mode: view.mode,
@@ -127,14 +130,13 @@ pub(super) async fn status(
         nearby: view.nearby,
         gossip_round: view.round,
         refused_messages: view.refused,
-        consensus_height: decisions.height,
+        consensus_height: if chain.is_federated() { chain.height } else { decisions.height },
         pattern_count: patterns?,
         decided_count: decisions.patterns,
-        // A node that is alone decides at once, by its own vote.
-        pending_count: 0,
-        validators: 1,
-        fault_tolerance: 0,
-        quorum: 1,
+        pending_count: chain.pending,
+        validators: chain.validators.len().max(1),
+        fault_tolerance: chain.fault_tolerance,
+        quorum: chain.quorum,
     }))
 }
 
@@ -245,12 +247,14 @@ pub(super) async fn join(
 
 /// Leaves the federation.
 ///
-/// Tells the others, forgets them, and closes the port.
+/// Gives up its vote, tells the others, forgets them, and closes the port.
 #[utoipa::path(post, path = "/api/v1/federation/leave", responses((status = 200, body = Peers)))]
 pub(super) async fn leave(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<Peers>, ApiError> {
+    // Nobody is held by a federation that cannot decide; the others can expel it later.
+    let _ = app.handles.consensus.resign(deadline.at_most(Duration::from_secs(10))).await;
     app.handles.gossip.leave(deadline).await??;
     Ok(Json(Peers { peers: Vec::new() }))
 }
@@ -265,6 +269,7 @@ pub(super) async fn leave(
     responses(
         (status = 200, body = Peer),
         (status = 404, description = "There is no such member."),
+        (status = 409, description = "It is a validator, and has to be expelled first."),
     ),
 )]
 pub(super) async fn remove(
@@ -307,6 +312,7 @@ impl From<FederationError> for ApiError {
                 Self::invalid("INVALID_INVITATION", text).with_details("$.invitation")
             }
             FederationError::Member => Self::new(StatusCode::CONFLICT, "ALREADY_MEMBER", text),
+            FederationError::Validator(_) => Self::new(StatusCode::CONFLICT, "IS_VALIDATOR", text),
             FederationError::Unknown(_) => Self::new(StatusCode::NOT_FOUND, "PEER_UNKNOWN", text),
             FederationError::Refused(_) => Self::forbidden("FEDERATION_REFUSED", text),
             FederationError::Unavailable(_) => Self::unavailable("FEDERATION_UNAVAILABLE", text),
@@ -388,6 +394,7 @@ pub(super) struct Proposed {
         (status = 403, description = "The gates refused it (`REFUSED_BY_GATES`), it is not sure \
                                       enough (`CONFIDENCE_TOO_LOW`), or the host or origin is not \
                                       allowed."),
+        (status = 409, description = "This node has no vote, or not the constitution of its federation."),
         (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
     ),
 )]
@@ -412,14 +419,14 @@ pub(super) fn proposed(record: &RecordedProposal) -> Result<Proposed, ApiError> 
     let proposed = Proposed {
         proposal_id: record.id().to_string(),
         status: record.status(),
-        mode: GossipMode::Solo,
+        mode: record.mode(),
         quorum_needed: record.quorum_needed(),
         votes_received: record.votes_received(),
         height: record.height(),
     };
     match &record.outcome {
         ProposalOutcome::Rejected { code, reason } => Err(refused(record, code, reason, &proposed)),
-        ProposalOutcome::Committed(_) | ProposalOutcome::Expired => Ok(proposed),
+        _ => Ok(proposed),
     }
 }
 

@@ -26,9 +26,9 @@ pub use crate::http::rate::RateLimit;
 use crate::http::request_log::observe;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, anthropic, audit, backends, body, constitution, decisions, docs, envelope, federation,
-    gates, health, identity, inference, metrics, models, ollama, openai, patterns, preferences,
-    status, tlog, token, ui, ws,
+    actors, anthropic, audit, backends, body, chain, constitution, decisions, docs, envelope,
+    federation, gates, health, identity, inference, metrics, models, ollama, openai, patterns,
+    preferences, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -107,6 +107,7 @@ static INTERFACE: LazyLock<Interface> = LazyLock::new(|| {
         preferences::routes(),
         patterns::routes(),
         federation::routes(),
+        chain::routes(),
     ]
     .into_iter()
     .flatten()

@@ -15,7 +15,7 @@ use crate::http::openapi::forms::LogTilePath;
 use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    let paths = [routes!(checkpoint), routes!(key), routes!(tile)];
+    let paths = [routes!(checkpoint), routes!(witnessed), routes!(key), routes!(tile)];
     vec![group(Class::Open, RateLimit::Read, TimeLimit::Request, paths)]
 }
 
@@ -41,6 +41,28 @@ pub(super) async fn checkpoint(
 ) -> Result<Response, ApiError> {
     let signed = app.handles.envelope.checkpoint(deadline).await??;
     Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CHANGES)], signed.note).into_response())
+}
+
+/// Shows the last checkpoint that the federation cosigned.
+///
+/// Each further line is of a validator that saw it continue all earlier ones (C2SP tlog-cosignature).
+#[utoipa::path(
+    get,
+    path = "/log/witnessed",
+    responses(
+        (status = 200, body = String, content_type = "text/plain"),
+        (status = 404, description = "Nobody has witnessed this log."),
+    ),
+)]
+pub(super) async fn witnessed(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Response, ApiError> {
+    let note = app.handles.consensus.witnessed(deadline).await??.ok_or_else(|| {
+        let error = "nobody has witnessed this log; a founded federation does (bizra genesis)";
+        ApiError::new(StatusCode::NOT_FOUND, "NOT_WITNESSED", error)
+    })?;
+    Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CHANGES)], note).into_response())
 }
 
 /// Shows the key that signs checkpoints.

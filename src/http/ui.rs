@@ -4,7 +4,7 @@
 
 use axum::extract::Path;
 use axum::extract::rejection::PathRejection;
-use axum::response::{IntoResponse, Response};
+use axum::response::{Html, IntoResponse, Response};
 use hyper::header::{ACCEPT, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue, VARY};
 use hyper::{HeaderMap, StatusCode};
 use utoipa_axum::routes;
@@ -15,7 +15,12 @@ use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     // The page holds nothing of the node, and asks for the token where the node does.
-    vec![group(Class::Open, RateLimit::Open, TimeLimit::Request, [routes!(root), routes!(file)])]
+    vec![group(
+        Class::Open,
+        RateLimit::Open,
+        TimeLimit::Request,
+        [routes!(root), routes!(file), routes!(verify)],
+    )]
 }
 
 macro_rules! files {
@@ -55,6 +60,16 @@ pub(super) async fn root(headers: HeaderMap) -> Response {
     }
     let html = HeaderValue::from_static("text/html; charset=utf-8");
     ([vary, (CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, POLICY)], INDEX).into_response()
+}
+
+/// Shows the page that checks an answer.
+///
+/// It needs no node: it is one file, which can be saved and passed on.
+#[utoipa::path(get, path = "/verify", responses((status = 200, body = String, content_type = "text/html")))]
+pub(super) async fn verify() -> Response {
+    // The rest of its policy is in the file, and goes with it.
+    ([(CONTENT_SECURITY_POLICY, "frame-ancestors 'none'")], Html(include_str!("ui/verify.html")))
+        .into_response()
 }
 
 /// Loads a part of the page.

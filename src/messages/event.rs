@@ -269,6 +269,20 @@ pub enum FederationEvent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum ConsensusEvent {
+    /// The federation decided on a block.
+    Block {
+        /// Its number.
+        height: u64,
+        /// In which round; 0 unless a validator was slow, away or against it.
+        round: u32,
+    },
+    /// A validator signed two ballots for one step.
+    Equivocated {
+        /// Its id.
+        node_id: String,
+        /// What its owner calls the machine.
+        name: String,
+    },
     /// It passed the gates, is on disk, and is put to the vote.
     Proposal {
         /// Its id, as text.

@@ -85,6 +85,7 @@ async fn node(floor: Floor) -> Node {
     let (gossip_child, gossip) =
         ChildSpec::actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || solo.clone());
     let decider = ConsensusActor {
+        chain: crate::support::unfounded(),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
@@ -189,7 +190,8 @@ async fn the_only_validator_decides_and_anyone_can_check_it() {
         assert_eq!(record.proposal, proposal(number));
         // With nothing but the record, as it is written.
         let read = RecordedProposal::from_json(&record.to_json()).unwrap();
-        let certificate = read.verify().unwrap();
+        read.verify().unwrap();
+        let ProposalOutcome::Committed(certificate) = &read.outcome else { panic!("{read:?}") };
         assert_eq!(*certificate.validator(), key);
         assert_eq!(certificate.constitution(), Constitution::default().digest());
         assert_eq!(certificate.to_json()["mode"], "solo");

@@ -10,7 +10,7 @@ use crate::python;
 use crate::real_model::config_with_engine;
 
 /// Whichever there is of the browsers that the tests can drive.
-fn browser() -> Result<PathBuf, String> {
+pub(crate) fn browser() -> Result<PathBuf, String> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));

@@ -24,6 +24,7 @@ use tempfile::TempDir;
 
 use crate::live::{self, Client, SECOND};
 
+mod chain;
 mod liars;
 
 /// A machine of the federation.
@@ -214,6 +215,7 @@ async fn a_machine_that_came_back_stays_although_a_member_knows_only_that_it_lef
     };
     let story = async {
         let invitation = Invitation {
+            genesis: None,
             peer_id: own.clone(),
             addresses: friend.network.addresses().await,
             secret: "00".repeat(16),

@@ -303,7 +303,9 @@ impl Federation {
         }
     }
 
-    async fn merge(&self, network: &P2pNetwork, members: Vec<Member>) {
+    async fn merge(&self, network: &P2pNetwork, mut members: Vec<Member>) {
+        let has_vote = self.voters().await;
+        members.retain(|entry| entry.is_member || !has_vote(&entry.card.peer_id));
         let own = network.peer_id();
         self.look_for_twin(&own, &members).await;
         let merged = self.change(|kept| {
@@ -398,6 +400,11 @@ impl Federation {
             Question::Join { secret, card } => (secret, card),
             Question::Sync { digest } => return self.state_for(from, &digest).await,
             Question::Removed if self.roster().await.member(from).is_some() => {
+                let own =
+                    self.network.borrow().as_ref().map(P2pNetwork::peer_id).unwrap_or_default();
+                if self.voters().await(&own) {
+                    return refused("this node is a validator".to_owned());
+                }
                 self.be_removed().await;
                 return Answer::Done { members: Vec::new() };
             }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,12 +14,14 @@ use tracing::{info, warn};
 
 use crate::actor::Failure;
 use crate::actors::gossip::{GossipActor, NAME};
+use crate::adapters::p2p::membership::MemberView;
 use crate::adapters::p2p::{P2pError, P2pNetwork};
 use crate::clock;
 use crate::domain::bytes::{from_hex, to_hex};
-use crate::domain::digest::domain_separated_digest;
+use crate::domain::chain::ChainState;
+use crate::domain::digest::{Digest, domain_separated_digest};
 use crate::domain::gossip::checks::CheckRecord;
-use crate::domain::gossip::roster::{MemberCard, Roster, RosterChange};
+use crate::domain::gossip::roster::{MemberCard, Roster, RosterChange, transport_key};
 use crate::domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel,
 };
@@ -59,6 +61,11 @@ pub(super) struct Kept {
     /// The port that it listened on last: the others know it.
     #[serde(default)]
     port: Option<TakenPort>,
+    /// As in [`MemberView`].
+    #[serde(default)]
+    term: u64,
+    #[serde(default)]
+    invited_to: Option<Digest>,
 }
 
 /// A port, and the one that was configured when it was taken.
@@ -171,7 +178,41 @@ impl Federation {
             federation.open().await?;
             federation.note_away().await;
         }
+        federation.show(&*federation.kept.lock().await);
         Ok(federation)
+    }
+
+    /// Tells other actors what has changed, if anything has.
+    fn show(&self, kept: &Kept) {
+        let view = from_hex(&kept.secret.0).ok().map(|secret| MemberView {
+            term: kept.term,
+            key: Arc::new(NodeKey::from_secret(&secret)),
+            roster: kept.roster.clone(),
+            invited_to: kept.invited_to,
+            network: self.network.borrow().clone(),
+        });
+        self.actor.membership.send_if_modified(|shown| std::mem::replace(shown, view) != *shown);
+    }
+
+    /// What the federation has decided, if it is founded.
+    async fn chain(&self) -> Result<Option<ChainState>, FederationError> {
+        let chain =
+            self.actor.store.run_blocking(|store| store.chain()).await.map_err(unavailable)?;
+        let term = self.kept.lock().await.term;
+        Ok(chain.state.filter(|_| chain.term == term))
+    }
+
+    /// Tells of a peer id whether it has a vote. No member removes such a one, or one liar could cut off all who
+    /// would outvote it.
+    pub(super) async fn voters(&self) -> impl Fn(&str) -> bool + use<> {
+        let chain = self.chain().await;
+        move |peer_id| match &chain {
+            Ok(chain) => chain
+                .as_ref()
+                .zip(transport_key(peer_id))
+                .is_some_and(|(chain, key)| chain.validator(&key).is_some()),
+            Err(_) => true,
+        }
     }
 
     /// Tells the router who may have models and cannot be asked now: nobody else must stand in for them by a demo.
@@ -203,6 +244,7 @@ impl Federation {
         let kept = self.kept.lock().await;
         if !kept.needs_network() {
             self.network.send_replace(None);
+            self.show(&kept);
         }
     }
 
@@ -269,6 +311,7 @@ impl Federation {
             self.write(&next).await?;
             *kept = next;
         }
+        self.show(&kept);
         Ok(outcome)
     }
 
@@ -352,6 +395,7 @@ impl Federation {
             addresses: card.addresses.clone(),
             secret: to_hex(&secret),
             expires_ms,
+            genesis: self.chain().await?.map(|chain| chain.federation),
         };
         let digest = domain_separated_digest(invitation.secret.as_bytes()).to_hex();
         self.change(|kept| {
@@ -412,6 +456,7 @@ impl Federation {
                     return Err(unavailable("the other node sent no usable list of members"));
                 }
                 kept.roster = roster;
+                (kept.term, kept.invited_to) = (kept.term + 1, invitation.genesis);
                 Ok(changes)
             })
             .await?;
@@ -441,6 +486,7 @@ impl Federation {
             kept.roster = Roster::default();
             kept.invitations.clear();
             kept.checks.clear();
+            (kept.term, kept.invited_to) = (kept.term + 1, None);
             Ok(())
         })
         .await?;
@@ -448,6 +494,7 @@ impl Federation {
         self.sights().clear();
         self.actor.meter.set_peers(0);
         self.network.send_replace(None);
+        self.show(&*self.kept.lock().await);
         info!(actor = NAME, "this node has left the federation");
         Ok(())
     }
@@ -459,6 +506,9 @@ impl Federation {
         let peer = peer.ok_or_else(unknown)?;
         let network = self.network.borrow().clone().ok_or_else(unknown)?;
         let peer_id = peer.peer_id.clone().unwrap_or_default();
+        if self.voters().await(&peer_id) {
+            return Err(FederationError::Validator(format!("{:.8}", peer.node_id)));
+        }
         let removed = self
             .change(|kept| {
                 kept.forget_invitations();

@@ -29,6 +29,19 @@ impl Keystore {
         sealed::seal(KeyFileKind::Export, about, identity.key.expose_secret(), passphrase)
     }
 
+    /// Opens an export as [`Keystore::import`] would, keeps nothing, and tells whose key it is.
+    ///
+    /// # Errors
+    /// [`KeystoreError::Import`].
+    pub fn rehearse_import(
+        export: &[u8],
+        passphrase: &Passphrase,
+    ) -> Result<NodeId, KeystoreError> {
+        let opened =
+            sealed::open(KeyFileKind::Export, export, passphrase).map_err(KeystoreError::Import)?;
+        Ok(NodeKey::from_secret(&opened.secret).public_key().node_id())
+    }
+
     /// Takes in what [`Keystore::export`] made, under its own label unless another is given. It
     /// does not sign until it is activated, except that the first identity of a keystore does.
     ///

@@ -9,11 +9,11 @@ use redb::{ConcurrencyMode, Database, Key, ReadTransaction, ReadableDatabase, Re
 use redb::{TableDefinition, TableHandle, Value, WriteTransaction};
 
 use super::{CACHE_BYTES, FILE, StoreError, unless_absent};
-use super::{about, log, patterns, preferences, proposals, replay, reputations, tree};
+use super::{about, log, patterns, preferences, proposals, replay, reputations, rows, tree};
 
 /// Tables that no copy has: one of earlier versions that nobody reads, and the membership in a federation, with
 /// whose transport key the copy and the original would be one machine to the others.
-const LEFT_OUT: [&str; 2] = ["pattern_observations", "federation"];
+const LEFT_OUT: [&str; 3] = ["pattern_observations", "federation", "chain"];
 
 /// Copies tables as they were at one moment.
 pub(super) struct TableCopier<'a> {
@@ -72,6 +72,7 @@ pub fn snapshot(data_dir: &Path, to: &Path) -> Result<(), StoreError> {
         proposals::copy(&mut tables)?;
         patterns::copy(&mut tables)?;
         preferences::copy(&mut tables)?;
+        rows::copy(&mut tables)?;
         if let Some(name) = tables.left.first() {
             return Err(redb::Error::TableDoesNotExist(format!("{name} (in this version)")));
         }

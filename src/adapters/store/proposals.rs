@@ -10,6 +10,7 @@ use super::writer::{Op, WriteOutcome};
 use super::{Store, StoreError, unless_absent};
 use crate::domain::consensus::Decisions;
 use crate::domain::federation::{ProposalBounds, ProposalId, ProposalRange, RecordedProposal};
+use crate::domain::gossip::GossipMode;
 use crate::domain::json;
 
 type ProposalKey = &'static [u8; 32];
@@ -50,6 +51,8 @@ pub(super) struct ProposalRow {
     source: [u8; 16],
     pattern: String,
     height: Option<u64>,
+    /// Whether its height is that of a block, which may hold several.
+    is_agreed: bool,
     pub(super) json: Vec<u8>,
 }
 
@@ -69,6 +72,7 @@ impl ProposalRow {
             source: *record.proposal.source().as_bytes(),
             pattern: record.proposal.pattern_id().to_owned(),
             height: record.height(),
+            is_agreed: record.mode() == GossipMode::Federated,
             json,
         })
     }
@@ -195,14 +199,20 @@ impl<'t> Proposals<'t> {
         bounds: ProposalBounds,
     ) -> Result<Placed, redb::Error> {
         if let Some((_, _, json)) = self.get(row.id)? {
-            return Ok(Placed::Existing(json));
+            // What a federation decides takes the place of what this node decided alone.
+            if !row.is_agreed || read(&json).is_ok_and(|it| it.mode() == GossipMode::Federated) {
+                return Ok(Placed::Existing(json));
+            }
+            self.remove(Some(row.id))?;
         }
-        if let Some(height) = row.height {
+        if let Some(height) = row.height.filter(|_| !row.is_agreed) {
             let last = self.last(HEIGHT)?;
             if height != last + 1 {
                 return Ok(Placed::Behind(last));
             }
             self.chain.insert(HEIGHT, height)?;
+        }
+        if let Some(height) = row.height {
             self.patterns.insert(row.pattern.as_str(), height)?;
         }
         let number = self.last(NUMBER)? + 1;

@@ -11,7 +11,7 @@ use super::copy::TableCopier;
 use super::{Store, StoreError, about, log, unless_absent};
 use crate::domain::envelope::EnvelopeId;
 use crate::domain::tlog::{
-    Checkpoint, Hash, TILE_HASHES, Tile, Tree, UNKNOWN_ENTRY, full_root, leaf_hash,
+    Checkpoint, Hash, InclusionProof, TILE_HASHES, Tile, Tree, UNKNOWN_ENTRY, full_root, leaf_hash,
 };
 
 /// Level and place. At level 0 are the entries; at each further level, as in tiles, the hashes of 256
@@ -109,6 +109,40 @@ impl Store {
                 return Ok(None);
             }
             Ok(Some(if are_entries { rows(&table, tile)? } else { hashes(&table, tile)? }))
+        })
+    }
+
+    /// Proves that the first `new` entries begin with the first `old`. Reads the disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn consistency(&self, old: u64, new: u64) -> Result<Vec<Hash>, StoreError> {
+        self.read(|read| {
+            let Some(table) = unless_absent(read.open_table(TREE))? else { return Ok(Vec::new()) };
+            Tree::new(new, |tile| hashes(&table, tile)).consistency(old)
+        })
+    }
+
+    /// Proves an entry under the last checkpoint that witnesses cosigned; `None` if that does not cover it. Reads the
+    /// disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn prove_witnessed(&self, index: u64) -> Result<Option<InclusionProof>, StoreError> {
+        let checkpoint = self.chain()?.witnessed.unwrap_or_default();
+        let Some(witnessed) = Checkpoint::of_note(&checkpoint).filter(|it| index < it.size) else {
+            return Ok(None);
+        };
+        self.read(|read| {
+            let table = read.open_table(TREE)?;
+            let mut tree = Tree::new(witnessed.size, |tile| hashes(&table, tile));
+            // A store that was put back may have gone on in another way.
+            let is_own = tree.root()? == witnessed.root;
+            Ok(is_own.then_some(InclusionProof {
+                index,
+                hashes: tree.inclusion(index)?,
+                checkpoint,
+            }))
         })
     }
 

@@ -18,7 +18,7 @@ use super::proposals::{Placed, ProposalRow, Proposals};
 use super::replay::ReplayTables;
 use super::reputations::{self, Punishment};
 use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, HEADER_BYTES, Medium, NonceRecorded, Shared};
-use super::{StoreError, about, durable, federation, log};
+use super::{RowBatch, StoreError, about, durable, federation, log};
 use crate::domain::envelope::{EnvelopeHead, LogClock, LogRetention};
 use crate::domain::federation::ProposalBounds;
 use crate::domain::id::NodeId;
@@ -70,6 +70,7 @@ pub(super) enum Op {
     AcceptCopy,
     PruneLog,
     Federation(Vec<u8>),
+    Rows(RowBatch),
     Flush,
 }
 
@@ -346,6 +347,7 @@ fn size(op: &Op) -> usize {
         Op::Prefer(_) => PROFILE_BYTES,
         Op::Patterns(batch) => batch.bytes,
         Op::Federation(state) => state.len(),
+        Op::Rows(batch) => batch.bytes(),
         Op::Record { .. }
         | Op::Punish(_)
         | Op::Forgive(_)
@@ -431,6 +433,10 @@ fn write<'a>(
                 Op::Federation(state) => {
                     federation::write(&write, state)?;
                     WriteOutcome::FederationKept
+                }
+                Op::Rows(batch) => {
+                    batch.write(&write)?;
+                    WriteOutcome::Flushed
                 }
                 Op::Flush => WriteOutcome::Flushed,
             });

@@ -141,6 +141,29 @@ pub(in crate::http) struct DecisionCertificate {
     votes: Vec<Vote>,
 }
 
+/// The votes that decided a block of a federation.
+#[derive(Debug, ToSchema)]
+pub(in crate::http) struct BlockCertificate {
+    /// Names the federation, the validators and the proposals; `docs/consensus.md` has its form.
+    #[schema(value_type = Object)]
+    header: (),
+    /// In which round.
+    round: u32,
+    /// Signatures by the keys of validators, both in hex.
+    #[schema(value_type = Object)]
+    votes: (),
+}
+
+/// The proof of a decision.
+#[derive(Debug, ToSchema)]
+#[serde(untagged)]
+pub(in crate::http) enum AnyCertificate {
+    /// Of a node that decides alone.
+    Solo(DecisionCertificate),
+    /// Of a federation.
+    Federated(BlockCertificate),
+}
+
 /// A proposal with its history.
 #[derive(Debug, ToSchema)]
 pub(in crate::http) struct ProposalRecord {
@@ -158,5 +181,5 @@ pub(in crate::http) struct ProposalRecord {
     gates: ReceiptSchema,
     /// The proof of the decision; null if it was not committed.
     #[schema(required)]
-    certificate: Option<DecisionCertificate>,
+    certificate: Option<AnyCertificate>,
 }

@@ -31,6 +31,23 @@ function Invite() {
     <${Problem} error=${error} />`;
 }
 
+/** Who decides for the federation. */
+function Decisions() {
+  const { data } = useNode("/api/v1/federation/chain", 5, "consensus");
+  const Validator = ({ name, node_id: id, height, evidence }) => html`<span>
+    <${Dot} state=${evidence ? "bad" : height == null ? "warn" : "good"} />${name} (${id.slice(0, 8)})${height == null && ", away"}${evidence && ", voted twice"}
+  </span>`;
+  return data && html`<h2>Decisions</h2>
+    <p>${data.summary}</p>
+    ${data.federation && html`<${Facts} of=${[
+      ["Federation", data.genesis.genesis.name],
+      ["Blocks", data.height],
+      ["Validators", data.validators.map(Validator)],
+      ["Open motions", data.motions.map((it) => html`<span>${it.motion}: ${it.backers.length} of ${it.needed}</span>`)],
+      ["Witnessed entries", data.witnessed_entries],
+    ]} />`}`;
+}
+
 export function Machines() {
   const own = useNode("/api/v1/federation/status", 5, "federation");
   const { data, error } = useNode("/api/v1/federation/peers", 5, "federation");
@@ -42,6 +59,7 @@ export function Machines() {
     <ul>${data?.peers.map((peer) => html`<${Machine} key=${peer.node_id} peer=${peer} />`)}</ul>
     <!-- A new one once somebody has joined: the invitation is used. -->
     <${Invite} key=${data?.peers.length} />
+    <${Decisions} />
     <h2>This machine</h2>
     <${Facts} of=${[
       ["Id", html`<code>${own.data?.node_id}</code>`],

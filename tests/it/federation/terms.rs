@@ -25,8 +25,9 @@ async fn another_key_votes_from_when_it_is_active() {
     let first = node.propose(&proposal(1)).await.unwrap();
     let new = node.identity.generate(soon(), None, true).await.unwrap().unwrap();
     let second = node.propose(&proposal(2)).await.unwrap();
-    assert_eq!(*second.verify().unwrap().validator(), new.public_key);
-    assert_ne!(*first.verify().unwrap().validator(), new.public_key);
+    assert_eq!(second.validators()[0], new.public_key);
+    assert_eq!((first.verify(), second.verify()), (Ok(()), Ok(())));
+    assert_ne!(first.validators()[0], new.public_key);
 }
 
 #[tokio::test]

@@ -56,6 +56,7 @@ pub(crate) async fn node() -> Node {
     let (gossip_child, gossip) =
         ChildSpec::actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || solo.clone());
     let decider = ConsensusActor {
+        chain: crate::support::unfounded(),
         identity: identity.clone(),
         gates: runner,
         store: store.clone(),

@@ -37,7 +37,7 @@ async fn a_candidate_is_elevated_by_a_decision_and_the_record_says_the_node_was_
     let Elevated { pattern, record } = house.elevate(id).await.unwrap();
     let record = record.unwrap();
     assert_eq!(record.status(), "committed");
-    assert_eq!(record.verify().unwrap().to_json()["mode"], "solo");
+    assert_eq!((record.verify(), record.mode().as_str()), (Ok(()), "solo"));
     assert_eq!(record.proposal.pattern_id(), id.to_string());
     assert_eq!(record.to_json()["proposal"]["content"], "Ask before you act.");
     let elevation = pattern.elevation.unwrap();

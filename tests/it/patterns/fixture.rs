@@ -74,6 +74,7 @@ pub(crate) async fn house(floor: Floor) -> House {
     let gates = GateRunner::new(Constitution::default(), metrics);
     let events = settings.events.clone();
     let decider = ConsensusActor {
+        chain: crate::support::unfounded(),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),

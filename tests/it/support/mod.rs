@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bizra_omega::actor::{Actor, Failure, MessageContext};
+use bizra_omega::actors::consensus::ChainSetup;
 use bizra_omega::actors::gate_chain::GateChainActor;
 use bizra_omega::actors::gossip::GossipActor;
 use bizra_omega::adapters::p2p::link::PeerPlace;
@@ -235,6 +236,11 @@ pub(crate) fn judge(gates: &GateRunner, store: &Arc<Store>) -> GateChainActor {
     GateChainActor { gates, file: None, store, now_ms }
 }
 
+/// The chain of a node that never meets another.
+pub(crate) fn unfounded() -> ChainSetup {
+    ChainSetup::new(Default::default(), Default::default(), Duration::MAX)
+}
+
 /// A gossip actor that has invited nobody.
 pub(crate) fn gossip(
     settings: &SupervisorSettings,
@@ -246,6 +252,7 @@ pub(crate) fn gossip(
     let (places, reports, answers) = PeerPlace::all();
     GossipActor {
         config: GossipConfig::default(),
+        membership: Default::default(),
         identity: identity.clone(),
         inference: Addr::new("inference-router", 16, metrics.addr("inference-router")),
         limits: RequestLimits::default(),

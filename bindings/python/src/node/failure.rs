@@ -79,6 +79,8 @@ impl From<ConsensusError> for Error {
                 Error::new(Family::GateRejected, message).code(code.as_str())
             }
             ConsensusError::DiskFull(_) => Error::unavailable(message).code("DISK_FULL"),
+            ConsensusError::Conflict(_) => Error::unavailable(message).code("FEDERATION_CONFLICT"),
+            ConsensusError::Undecided(_) => Error::unavailable(message).code("UNDECIDED"),
             ConsensusError::Copied => Error::unavailable(message).code("STORE_COPIED"),
             ConsensusError::Unavailable(_) => {
                 Error::unavailable(message).code("CONSENSUS_UNAVAILABLE")

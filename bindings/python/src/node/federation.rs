@@ -30,7 +30,7 @@ impl FederationPort {
                 handles.consensus.decisions(until),
                 handles.identity.active(until),
             );
-            let (view, decisions, active) = (view?, decisions??, active?);
+            let (view, decisions, active) = (view?, decisions??, active?); let chain = handles.consensus.status(until).await??;
             Ok(Json(json!({
                 "connected": view.is_connected,
                 "mode": view.mode,
@@ -40,12 +40,12 @@ impl FederationPort {
                 "peers": view.peers.len(),
                 "peer_list": view.peers,
                 "gossip_round": view.round,
-                "consensus_height": decisions.height,
+                "consensus_height": if chain.is_federated() { chain.height } else { decisions.height },
                 "pattern_count": decisions.patterns,
-                "pending_count": 0,
-                "validators": 1,
-                "fault_tolerance": 0,
-                "quorum": 1,
+                "pending_count": chain.pending,
+                "validators": chain.validators.len().max(1),
+                "fault_tolerance": chain.fault_tolerance,
+                "quorum": chain.quorum,
             })))
         })?)
     }

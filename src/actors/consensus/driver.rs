@@ -1,0 +1,432 @@
+//! Gives the replica a clock, a disk and a network. A write that fails ends the driver before anything is sent, and
+//! the next incarnation begins from what is on disk.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_consensus::{Effects, Moment, Replica, ReplicaMessage};
+use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tracing::{info, warn};
+
+use crate::actor::{Failure, run_blocking};
+use crate::actors::consensus::links::{Arrival, ChainMessage, Links};
+use crate::actors::consensus::{ConsensusActor, NAME, Objection};
+use crate::adapters::p2p::membership::MemberView;
+use crate::adapters::store::{KeptChain, RowBatch, Store};
+use crate::domain::chain::{
+    Ballot, ChainState, DecidedBlock, Equivocation, Operation, SignedGenesis, Validator,
+    fault_tolerance,
+};
+use crate::domain::constitution::document::Penalty;
+use crate::domain::digest::Digest;
+use crate::domain::identity::PublicKey;
+use crate::domain::score::Score;
+use crate::messages::consensus::{ChainStatus, ConsensusError};
+use crate::messages::event::{ConsensusEvent, Event};
+use crate::private_file;
+
+mod status;
+mod witness;
+
+/// Time between two words to each member.
+const BEAT: Duration = Duration::from_millis(500);
+/// Letters that are taken in before the disk is written once for all of them.
+const ARRIVALS_MAX: usize = 32;
+const GUARD_BYTES_MAX: usize = 4096;
+
+/// What callers want of the driver.
+#[derive(Debug)]
+pub(super) enum ChainOrder {
+    Status(oneshot::Sender<ChainStatus>),
+    /// Takes a genesis document with the own signature.
+    Sign(Box<SignedGenesis>, oneshot::Sender<Result<(), ConsensusError>>),
+    /// Offers an operation for as long as somebody waits.
+    Submit(Box<Operation>, SubmitReply),
+}
+
+/// Takes nothing if a block holds the operation, or why too many refuse it.
+type SubmitReply = oneshot::Sender<Result<Option<Objection>, ConsensusError>>;
+
+#[derive(Debug)]
+struct Submission {
+    operation: Operation,
+    reply: SubmitReply,
+    objectors: BTreeSet<PublicKey>,
+}
+
+pub(super) struct Driver {
+    actor: ConsensusActor,
+    /// Held by whatever still writes for this incarnation, so that the next one waits for it.
+    lease: Arc<OwnedMutexGuard<()>>,
+    began: Instant,
+    /// Without its network.
+    view: Option<MemberView>,
+    links: Links,
+    kept: KeptChain,
+    replica: Option<Replica>,
+    wal_entries: usize,
+    /// As many as callers fit into the mailbox. The first is offered.
+    submissions: VecDeque<Submission>,
+    /// What each member has signed, while nothing is founded.
+    drafts: BTreeMap<PublicKey, SignedGenesis>,
+    /// The last block of each member, and when it said so.
+    heights: BTreeMap<PublicKey, (u64, Instant)>,
+    witnessing: witness::Witnessing,
+}
+
+impl Driver {
+    /// Returns only when the disk fails.
+    pub(super) async fn run(actor: ConsensusActor) -> Result<(), Failure> {
+        let setup = actor.chain.clone();
+        let lease = Arc::new(Arc::clone(&setup.lease).lock_owned().await);
+        let (mut orders, mut views) = (setup.taken.lock().await, setup.membership.subscribe());
+        if views.borrow().is_some() {
+            // What an earlier incarnation handed to the store is read too.
+            actor.store.flush().await?;
+        }
+        let kept = actor.store.run_blocking(Store::chain).await?;
+        let mut driver = Self {
+            actor,
+            lease,
+            began: Instant::now(),
+            view: None,
+            links: Links::default(),
+            kept,
+            replica: None,
+            wal_entries: 0,
+            submissions: VecDeque::new(),
+            drafts: BTreeMap::new(),
+            heights: BTreeMap::new(),
+            witnessing: witness::Witnessing::default(),
+        };
+        let (arrived, mut arrivals) = mpsc::channel(ARRIVALS_MAX);
+        let (mut beats, mut taken) = (interval(BEAT), Vec::new());
+        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        views.mark_changed();
+        loop {
+            let wake_ms = driver.replica.as_ref().map(Replica::wake_ms);
+            let wake = driver.began + Duration::from_millis(wake_ms.unwrap_or_default());
+            tokio::select! {
+                biased;
+                _ = views.changed() => {
+                    let Some(view) = views.borrow_and_update().clone() else { continue };
+                    driver.links = Links::new(&driver.actor, &view, arrived.clone());
+                    let mut view = view;
+                    view.network = None;
+                    driver.look_at(view).await?;
+                }
+                _ = beats.tick(), if driver.kept.genesis.is_some() => driver.beat().await?,
+                Some(order) = orders.recv() => driver.obey(order).await?,
+                _ = arrivals.recv_many(&mut taken, ARRIVALS_MAX) => {
+                    for arrival in taken.drain(..) {
+                        driver.receive(arrival).await?;
+                    }
+                }
+                () = sleep_until(wake), if wake_ms.is_some() => {}
+            }
+            while driver.step().await? {}
+        }
+    }
+
+    fn now(&self) -> Moment {
+        let steady_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Moment { wall_ms: (self.actor.now_ms)(), steady_ms }
+    }
+
+    fn federation(&self) -> Option<Digest> {
+        Some(self.kept.state.as_ref()?.federation)
+    }
+
+    fn own_key(&self) -> Option<PublicKey> {
+        Some(*self.view.as_ref()?.key.public_key())
+    }
+
+    fn members(&self) -> Vec<Validator> {
+        self.view.iter().flat_map(MemberView::members).collect()
+    }
+
+    fn send(&self, to: Option<PublicKey>, message: ChainMessage) {
+        self.links.send(to, &(self.federation(), message));
+    }
+
+    fn send_genesis(&self, to: Option<PublicKey>) {
+        if let Some(genesis) = self.kept.genesis.clone() {
+            self.send(to, ChainMessage::Genesis(Box::new(genesis)));
+        }
+    }
+
+    async fn save(&self, mut batch: RowBatch) -> Result<(), Failure> {
+        batch.put_chain(&self.kept);
+        Ok(self.actor.store.write_rows(batch).await?)
+    }
+
+    async fn look_at(&mut self, view: MemberView) -> Result<(), Failure> {
+        if view.term != self.kept.term {
+            // The blocks stay, and so does the guard, for the day that it comes back.
+            self.kept = KeptChain { term: view.term, ..KeptChain::default() };
+            (self.replica, self.witnessing) = (None, witness::Witnessing::default());
+            self.submissions.clear();
+            let mut batch = RowBatch::default();
+            batch.clear_wal();
+            self.save(batch).await?;
+        }
+        self.view = Some(view);
+        let members = self.links.members();
+        self.drafts.retain(|member, _| members.contains(member));
+        self.heights.retain(|member, _| members.contains(member));
+        self.start_replica().await
+    }
+
+    async fn start_replica(&mut self) -> Result<(), Failure> {
+        let (Some(view), Some(state), None) = (&self.view, &self.kept.state, &self.replica) else {
+            return Ok(());
+        };
+        if self.actor.store.copied_ms().is_some() {
+            return Ok(());
+        }
+        let path = self.actor.chain.data_dir.join(guard_name(state.federation));
+        let guard = match run_blocking(move || private_file::read(&path, GUARD_BYTES_MAX)).await {
+            Err(error) if error.is_absent() => None,
+            read => Some(serde_json::from_slice::<Ballot>(&read?)?),
+        };
+        let guard = guard.filter(|ballot| ballot.validator == *view.key.public_key());
+        let wal = self.actor.store.run_blocking(Store::wal).await?;
+        self.wal_entries = wal.len();
+        self.actor.meter.reached(state.height);
+        self.replica = Some(Replica::new(Arc::clone(&view.key), state.clone(), wal, guard));
+        Ok(())
+    }
+
+    async fn beat(&mut self) -> Result<(), Failure> {
+        let Some(replica) = &self.replica else {
+            self.send_genesis(None);
+            return Ok(());
+        };
+        for member in self.links.members() {
+            self.send(Some(member), ChainMessage::Replica(Box::new(replica.status_for(&member))));
+        }
+        self.seek_witnesses().await
+    }
+
+    async fn obey(&mut self, order: ChainOrder) -> Result<(), Failure> {
+        match order {
+            ChainOrder::Status(reply) => drop(reply.send(self.status())),
+            ChainOrder::Submit(_, reply) if self.replica.is_none() => {
+                drop(reply.send(Err(ConsensusError::Conflict(self.status().summary))));
+            }
+            ChainOrder::Submit(operation, reply) => self.submit(*operation, reply),
+            ChainOrder::Sign(signed, reply)
+                if self.kept.state.is_some() && !self.is_own(&signed) =>
+            {
+                let reason =
+                    "this federation is founded already, and its genesis document never changes";
+                drop(reply.send(Err(ConsensusError::Conflict(reason.to_owned()))));
+            }
+            ChainOrder::Sign(signed, reply) => {
+                self.take_genesis(&signed).await?;
+                drop(reply.send(Ok(())));
+            }
+        }
+        Ok(())
+    }
+
+    fn submit(&mut self, operation: Operation, reply: SubmitReply) {
+        self.submissions.push_back(Submission { operation, reply, objectors: BTreeSet::new() });
+    }
+
+    fn is_own(&self, signed: &SignedGenesis) -> bool {
+        self.kept.genesis.as_ref().is_some_and(|own| own.genesis == signed.genesis)
+    }
+
+    /// Makes a document the own one, or adds its signatures, and founds the federation if they are enough.
+    async fn take_genesis(&mut self, signed: &SignedGenesis) -> Result<(), Failure> {
+        let blank =
+            || SignedGenesis { genesis: signed.genesis.clone(), signatures: BTreeMap::new() };
+        let mut merged =
+            self.kept.genesis.clone().filter(|_| self.is_own(signed)).unwrap_or_else(blank);
+        merged.merge(signed);
+        if self.kept.genesis.as_ref() == Some(&merged) {
+            return Ok(());
+        }
+        if let (None, Ok(state)) = (&self.kept.state, ChainState::found(&merged)) {
+            info!(actor = NAME, federation = %state.federation, "the federation is founded");
+            self.kept.state = Some(state);
+            self.drafts.clear();
+        }
+        self.kept.genesis = Some(merged);
+        self.save(RowBatch::default()).await?;
+        self.send_genesis(None);
+        self.start_replica().await
+    }
+
+    /// Whether to follow a document that this node did not sign: its invitation named it, or most members signed.
+    fn is_binding(&self, signed: &SignedGenesis) -> bool {
+        let (Ok(id), Some(view)) = (signed.verify(), &self.view) else { return false };
+        let members = self.members();
+        let signers = signed.signers().into_iter().filter(|it| members.contains(it)).count();
+        view.invited_to.map_or(2 * signers > members.len(), |named| named == id)
+    }
+
+    async fn receive(&mut self, arrival: Arrival) -> Result<(), Failure> {
+        let Arrival { from, letter: (theirs, message), objection } = arrival;
+        let (ours, now) = (self.federation(), self.now());
+        match message {
+            ChainMessage::Genesis(signed) => {
+                if self.is_own(&signed) || ours.is_none() && self.is_binding(&signed) {
+                    self.take_genesis(&signed).await?;
+                } else if ours.is_none() && !signed.signers().is_empty() {
+                    self.drafts.insert(from, *signed);
+                }
+            }
+            ChainMessage::WantGenesis => self.send_genesis(Some(from)),
+            _ if ours.is_none() => self.send(Some(from), ChainMessage::WantGenesis),
+            _ if ours != theirs => {}
+            ChainMessage::Replica(message) => {
+                match (&*message, &objection) {
+                    (ReplicaMessage::Status { height, .. }, _) => {
+                        _ = self.heights.insert(from, (*height, Instant::now()))
+                    }
+                    (ReplicaMessage::Transaction(_), Some(it)) => {
+                        self.send(Some(from), ChainMessage::Objection(it.clone()))
+                    }
+                    _ => {}
+                }
+                if let Some(replica) = &mut self.replica {
+                    replica.receive(now, from, *message, objection.is_none());
+                }
+            }
+            ChainMessage::Objection(objection) => self.count_objection(from, objection),
+            ChainMessage::WantCosignature(origin) => self.cosign(from, &origin),
+            ChainMessage::Cosignature(line) => self.take_cosignature(from, &line).await?,
+        }
+        Ok(())
+    }
+
+    /// Gives up on a pattern when those who refuse it leave no quorum.
+    fn count_objection(&mut self, from: PublicKey, objection: Objection) {
+        let (Some(state), Some(first)) = (&self.kept.state, self.submissions.front_mut()) else {
+            return;
+        };
+        let Operation::Pattern(offer) = &first.operation else { return };
+        let is_meant =
+            offer.proposal().is_ok_and(|it| Digest::from(it.id().0) == objection.proposal);
+        first.objectors.extend(state.validator(&from).filter(|_| is_meant).map(|it| it.key));
+        if first.objectors.len() > fault_tolerance(state.validators.len())
+            && let Some(first) = self.submissions.pop_front()
+        {
+            drop(first.reply.send(Ok(Some(objection))));
+        }
+    }
+
+    /// Carries out what the replica wants, and offers the next operation. Tells whether it did that.
+    async fn step(&mut self) -> Result<bool, Failure> {
+        let now = self.now();
+        let Some(replica) = &mut self.replica else { return Ok(false) };
+        let effects = replica.poll(now);
+        if !effects.blocks.is_empty() {
+            self.kept.state = Some(replica.chain().clone());
+        }
+        self.carry_out(effects).await?;
+
+        let Some(replica) = &mut self.replica else { return Ok(false) };
+        self.submissions.retain(|it| !it.reply.is_closed());
+        match self.submissions.front().map(|first| &first.operation) {
+            wanted if wanted == replica.offered() => return Ok(false),
+            None => replica.withdraw(),
+            Some(wanted) => {
+                if let Err(error) = replica.offer(wanted.clone())
+                    && let Some(first) = self.submissions.pop_front()
+                {
+                    drop(first.reply.send(Err(ConsensusError::Conflict(error.to_string()))));
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    async fn carry_out(&mut self, effects: Effects) -> Result<(), Failure> {
+        let Effects { blocks, wal, guard, messages, fetches, evidence } = effects;
+        let Some(federation) = self.federation() else { return Ok(()) };
+        // Before the blocks: after a crash between the two, a block comes again and its records with it.
+        for record in blocks.iter().flat_map(DecidedBlock::records).collect::<Vec<_>>() {
+            self.actor.keep(&record).await?;
+        }
+        let mut batch = RowBatch::default();
+        if !blocks.is_empty() {
+            blocks.iter().for_each(|block| batch.put_block(block));
+            batch.put_chain(&self.kept);
+            batch.clear_wal();
+            self.wal_entries = 0;
+        }
+        if !wal.is_empty() {
+            batch.append_wal(self.wal_entries, &wal);
+            self.wal_entries += wal.len();
+        }
+        self.actor.store.write_rows(batch).await?;
+        if let Some(guard) = guard {
+            let (lease, dir) = (Arc::clone(&self.lease), self.actor.chain.data_dir.clone());
+            let json = serde_json::to_vec(&guard)?;
+            run_blocking(move || {
+                let _lease = lease;
+                private_file::write(&dir, &guard_name(federation), &json)
+            })
+            .await?;
+        }
+        for (to, message) in messages {
+            self.send(to, ChainMessage::Replica(Box::new(message)));
+        }
+        // One page for each member, however often it asked.
+        for (to, first) in BTreeMap::from_iter(fetches) {
+            let page =
+                self.actor.store.run_blocking(move |store| store.blocks(federation, first)).await?;
+            self.send(Some(to), ChainMessage::Replica(Box::new(ReplicaMessage::Blocks(page))));
+        }
+        blocks.iter().for_each(|block| self.publish(block));
+        for evidence in evidence {
+            self.convict(evidence).await?;
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, DecidedBlock { certificate, transactions }: &DecidedBlock) {
+        let (height, round, own) = (certificate.header.height, certificate.round, self.own_key());
+        self.actor.meter.reached(height);
+        self.actor.events.publish(Event::Consensus(ConsensusEvent::Block { height, round }));
+        let Some(done) = transactions.iter().find(|it| Some(it.author) == own) else { return };
+        for submission in std::mem::take(&mut self.submissions) {
+            if submission.operation == done.operation {
+                drop(submission.reply.send(Ok(None)));
+            } else {
+                self.submissions.push_back(submission);
+            }
+        }
+    }
+
+    /// Keeps the evidence and takes all trust from the liar. Whether it loses its vote is for people to say.
+    async fn convict(&mut self, evidence: Equivocation) -> Result<(), Failure> {
+        let key = evidence.validator();
+        if self.kept.evidence.iter().any(|known| known.validator() == key) {
+            return Ok(());
+        }
+        if let Some(Validator { identity, name, .. }) =
+            self.members().into_iter().find(|it| it.key == key)
+        {
+            let ConsensusActor { store, gates, events, now_ms, .. } = &self.actor;
+            warn!(actor = NAME, name, "a validator signed two ballots for one step");
+            let (all, terms) =
+                (Penalty::Trust { amount: Score::ONE }, gates.constitution().document().trust);
+            store.punish(*identity.as_bytes(), vec![all], terms, now_ms()).await?;
+            let node_id = identity.node_id().to_hex();
+            events.publish(Event::Consensus(ConsensusEvent::Equivocated { node_id, name }));
+        }
+        self.kept.evidence.push(evidence);
+        self.save(RowBatch::default()).await
+    }
+}
+
+/// The file with the last ballot. It is beside the store, so that it stays when an older store is put back.
+fn guard_name(federation: Digest) -> String {
+    format!("last-vote-{:.16}.json", federation.to_hex())
+}

@@ -1,0 +1,124 @@
+//! How the chain stands, for people.
+
+use std::time::Duration;
+
+use super::Driver;
+use crate::domain::chain::{
+    ChainState, Motion, OpenMotion, SignedGenesis, Validator, fault_tolerance, quorum,
+};
+use crate::domain::tlog::{Checkpoint, Witness};
+use crate::messages::consensus::{ChainStatus, MotionStatus, ValidatorStatus};
+
+/// A validator that has said nothing for so long counts as away.
+const AWAY_AFTER: Duration = Duration::from_secs(3);
+
+fn named(validator: &Validator) -> String {
+    format!("{} ({:.8})", validator.name, validator.identity.to_hex())
+}
+
+impl Driver {
+    pub(super) fn status(&self) -> ChainStatus {
+        let mut drafts: Vec<SignedGenesis> = Vec::new();
+        for draft in self.drafts.values().filter(|draft| !self.is_own(draft)) {
+            match drafts.iter_mut().find(|known| known.genesis == draft.genesis) {
+                Some(known) => known.merge(draft),
+                None => drafts.push(draft.clone()),
+            }
+        }
+        let summary = if self.kept.genesis.is_some() || !drafts.is_empty() {
+            "This node decides alone until enough founders have signed; bizra genesis shows who has."
+        } else {
+            "This node decides alone, and no fault is tolerated. Several machines decide together after: bizra genesis found NAME"
+        };
+        let alone = ChainStatus {
+            summary: summary.to_owned(),
+            genesis: self.kept.genesis.clone(),
+            drafts,
+            quorum: 1,
+            ..ChainStatus::default()
+        };
+        let Some(state) = &self.kept.state else { return alone };
+        let members = self.members();
+        let validator = |admitted: &Validator| {
+            let Validator { key, identity, name } =
+                members.iter().find(|it| it.key == admitted.key).unwrap_or(admitted);
+            let is_self = Some(*key) == self.own_key();
+            let heard = self.heights.get(key).filter(|(_, at)| at.elapsed() < AWAY_AFTER);
+            ValidatorStatus {
+                name: name.clone(),
+                node_id: identity.node_id().to_hex(),
+                key: *key,
+                witness_key: Witness(*key).to_string(),
+                is_self,
+                height: if is_self { Some(state.height) } else { heard.map(|(height, _)| *height) },
+                evidence: self.kept.evidence.iter().find(|it| it.validator() == *key).cloned(),
+            }
+        };
+        let name_of = |key| state.validator(key).map(named).unwrap_or_default();
+        let motions = state.motions.iter().map(|OpenMotion { motion, backers }| MotionStatus {
+            motion: match motion {
+                Motion::Admit(new) => format!("admit {}", named(new)),
+                Motion::Expel(key) => format!("expel {}", name_of(key)),
+                Motion::Constitution(digest) => format!("constitution {digest}"),
+            },
+            backers: backers.iter().map(name_of).collect(),
+            needed: state.majority(),
+        });
+        let validators: Vec<_> = state.validators.iter().map(validator).collect();
+        ChainStatus {
+            summary: self.summary(state, &validators),
+            federation: Some(state.federation),
+            constitution: Some(state.constitution),
+            height: state.height,
+            quorum: quorum(validators.len()),
+            fault_tolerance: fault_tolerance(validators.len()),
+            pending: self.submissions.len(),
+            witnessed_entries: self
+                .kept
+                .witnessed
+                .as_deref()
+                .and_then(Checkpoint::of_note)
+                .map_or(0, |it| it.size),
+            motions: motions.collect(),
+            validators,
+            ..alone
+        }
+    }
+
+    fn summary(&self, state: &ChainState, validators: &[ValidatorStatus]) -> String {
+        let (count, present) =
+            (validators.len(), validators.iter().filter(|it| it.height.is_some()).count());
+        let mut sentences = vec![match fault_tolerance(count) {
+            _ if count < 2 => return "Too few validators are left, so this node decides alone. To found a federation anew: bizra leave".to_owned(),
+            0 => format!("{count} validators decide. With fewer than four no fault is tolerated: each of them is needed."),
+            tolerated => format!("{count} validators decide; {tolerated} of them may lie or be away."),
+        }];
+        if self.actor.store.copied_ms().is_some() {
+            sentences.push(
+                "This node takes no part, since its store is a copy; see: bizra restore --help"
+                    .to_owned(),
+            );
+        } else if present < quorum(count) {
+            sentences.push(format!(
+                "It takes {}, and this node hears {present}; bizra doctor --network says why.",
+                quorum(count)
+            ));
+        }
+        if !validators.iter().any(|it| it.is_self) {
+            sentences.push(
+                "This node has no vote until more than half of them run: bizra vote admit NAME"
+                    .to_owned(),
+            );
+        }
+        if let Some(reason) = self.replica.as_ref().and_then(|replica| replica.abstention()) {
+            sentences.push(format!("This node sits out block {}: {reason}.", state.height + 1));
+        }
+        if let Some(reason) = &self.witnessing.trouble {
+            sentences.push(format!("Its log is not witnessed: {reason}."));
+        }
+        if self.actor.gates.constitution().digest() != state.constitution {
+            sentences.push("Its constitution is not the federation's, so it proposes no patterns; see: bizra vote constitution".to_owned());
+        }
+        sentences.join(" ")
+    }
+}

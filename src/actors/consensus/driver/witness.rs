@@ -1,0 +1,120 @@
+//! Validators witness each other's transparency logs. A checkpoint first goes into a block, whose rules demand that
+//! it continues the last one. Only such checkpoints are cosigned, so no two witnesses ever cover different histories.
+
+use std::time::Duration;
+
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::Instant;
+
+use super::Driver;
+use crate::actor::Failure;
+use crate::actors::consensus::Objection;
+use crate::actors::consensus::links::ChainMessage;
+use crate::adapters::store::{RowBatch, Store};
+use crate::domain::chain::{Operation, quorum};
+use crate::domain::identity::{KeyUse, PublicKey};
+use crate::domain::tlog::{Checkpoint, Witness};
+use crate::messages::addr::Deadline;
+use crate::messages::consensus::ConsensusError;
+
+/// Votes wait meanwhile.
+const SIGN_WAIT: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Default)]
+pub(super) struct Witnessing {
+    /// When a checkpoint was last offered.
+    offered: Option<Instant>,
+    outcome: Option<oneshot::Receiver<Result<Option<Objection>, ConsensusError>>>,
+    /// Name of the own log.
+    origin: String,
+    /// Its last agreed checkpoint, with the cosignatures so far.
+    note: String,
+    /// Why the last one was not taken.
+    pub(super) trouble: Option<String>,
+}
+
+impl Driver {
+    /// Offers a checkpoint when it is time, and asks for the cosignatures that the last one lacks.
+    pub(super) async fn seek_witnesses(&mut self) -> Result<(), Failure> {
+        let (Some(state), Some(own)) = (&self.kept.state, self.own_key()) else { return Ok(()) };
+        if state.validator(&own).is_none() || state.validators.len() < 2 {
+            return Ok(());
+        }
+        if let Some(log) = state.logs.get(&self.witnessing.origin).filter(|log| log.author == own) {
+            if !self.witnessing.note.starts_with(&log.note) {
+                let kept = self.kept.witnessed.clone().filter(|it| it.starts_with(&log.note));
+                self.witnessing.note = kept.unwrap_or_else(|| log.note.clone());
+            }
+            for key in state.keys().into_iter().filter(|key| !self.has_cosigned(key)) {
+                self.send(Some(key), ChainMessage::WantCosignature(self.witnessing.origin.clone()));
+            }
+        }
+        match self.witnessing.outcome.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return Ok(()),
+            Some(Ok(outcome)) => self.witnessing.trouble = outcome.err().map(|it| it.to_string()),
+            _ => {}
+        }
+        if self.witnessing.offered.is_some_and(|at| at.elapsed() < self.actor.chain.witness_every) {
+            return Ok(());
+        }
+        let new = self.actor.store.run_blocking(Store::checkpoint).await?;
+        self.witnessing.origin = new.origin();
+        let old = state.checkpoint(&self.witnessing.origin);
+        if old.as_ref().map_or(new.size == 0, |old| *old == new) {
+            return Ok(());
+        }
+        let sizes = (old.map_or(0, |old| old.size), new.size);
+        let proof =
+            self.actor.store.run_blocking(move |store| store.consistency(sizes.0, sizes.1)).await?;
+        let signed =
+            self.actor.sign(KeyUse::Log, &new.signing_bytes(), Deadline::after(SIGN_WAIT)).await;
+        // Otherwise at the next beat.
+        if let Ok(signed) = signed {
+            let (reply, outcome) = oneshot::channel();
+            (self.witnessing.offered, self.witnessing.outcome) =
+                (Some(Instant::now()), Some(outcome));
+            let consistency = proof.into_iter().map(Into::into).collect();
+            let (note, key) = (new.sign(&signed).note, signed.public_key);
+            self.submit(Operation::Checkpoint { note, key, consistency }, reply);
+        }
+        Ok(())
+    }
+
+    fn has_cosigned(&self, key: &PublicKey) -> bool {
+        self.witnessing.note.contains(&Witness(*key).name())
+    }
+
+    pub(super) fn cosign(&self, to: PublicKey, origin: &str) {
+        if let (Some(view), Some(state)) = (&self.view, &self.kept.state)
+            && let Some(checkpoint) = state.checkpoint(origin)
+        {
+            let at_s = u64::try_from(self.now().wall_ms / 1000).unwrap_or_default();
+            self.send(
+                Some(to),
+                ChainMessage::Cosignature(Witness::cosign(&view.key, &checkpoint, at_s)),
+            );
+        }
+    }
+
+    pub(super) async fn take_cosignature(
+        &mut self,
+        from: PublicKey,
+        line: &str,
+    ) -> Result<(), Failure> {
+        let checkpoint = Checkpoint::of_note(&self.witnessing.note);
+        let (Some(state), Some(checkpoint)) = (&self.kept.state, checkpoint) else { return Ok(()) };
+        let is_new = state.validator(&from).is_some() && !self.has_cosigned(&from);
+        if !is_new || !Witness(from).has_signed(&checkpoint, line) {
+            return Ok(());
+        }
+        self.witnessing.note += &format!("{line}\n");
+        // With the node itself they are a quorum.
+        if state.keys().iter().filter(|key| self.has_cosigned(key)).count() + 1
+            >= quorum(state.validators.len())
+        {
+            self.kept.witnessed = Some(self.witnessing.note.clone());
+            self.save(RowBatch::default()).await?;
+        }
+        Ok(())
+    }
+}

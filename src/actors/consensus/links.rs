@@ -1,0 +1,169 @@
+//! One stream to each member and one from it. What cannot be sent is dropped: replicas repeat what matters.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bizra_consensus::ReplicaMessage;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::actors::consensus::{ConsensusActor, Objection};
+use crate::adapters::p2p::membership::MemberView;
+use crate::adapters::p2p::{FrameStream, P2pError, P2pNetwork};
+use crate::domain::chain::SignedGenesis;
+use crate::domain::digest::Digest;
+use crate::domain::gossip::roster::{MEMBERS_MAX, MemberCard, transport_key};
+use crate::domain::identity::PublicKey;
+
+/// Each frame is a list of [`Letter`]s and is acknowledged.
+const PROTOCOL: &str = "/bizra/consensus/1";
+/// Letters in a frame: so many of the largest fit.
+const FRAME_LETTERS_MAX: usize = 8;
+/// Letters that wait for one member.
+const OUTBOX_MAX: usize = 64;
+/// A stream that acknowledges nothing for so long is given up.
+const ACKNOWLEDGE_WAIT: Duration = Duration::from_secs(4);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What members say to each other about the chain.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ChainMessage {
+    /// The document that the sender signed or follows.
+    Genesis(Box<SignedGenesis>),
+    WantGenesis,
+    Replica(Box<ReplicaMessage>),
+    /// The sender's gates refuse a pattern of the receiver.
+    Objection(Objection),
+    /// Asks for a cosignature of the last agreed checkpoint of the log of this name.
+    WantCosignature(String),
+    Cosignature(String),
+}
+
+/// A message, and the founded federation that its sender follows.
+pub(super) type Letter = (Option<Digest>, ChainMessage);
+
+/// A letter that came, and what the gates have against it.
+#[derive(Debug)]
+pub(super) struct Arrival {
+    pub(super) from: PublicKey,
+    pub(super) letter: Letter,
+    pub(super) objection: Option<Objection>,
+}
+
+/// The streams of one view. Dropped, they end.
+#[derive(Debug, Default)]
+pub(super) struct Links {
+    outboxes: HashMap<PublicKey, mpsc::Sender<Letter>>,
+    tasks: Vec<AbortOnDropHandle<()>>,
+}
+
+impl Links {
+    /// Streams are opened when there is something to say.
+    pub(super) fn new(
+        actor: &ConsensusActor,
+        view: &MemberView,
+        arrivals: mpsc::Sender<Arrival>,
+    ) -> Self {
+        let mut links = Self::default();
+        let Some(network) = &view.network else { return links };
+        for card in view.roster.members().map(|member| member.card.clone()) {
+            if let Some(key) =
+                transport_key(&card.peer_id).filter(|key| key != view.key.public_key())
+            {
+                let (outbox, letters) = mpsc::channel(OUTBOX_MAX);
+                links.outboxes.insert(key, outbox);
+                links.tasks.push(spawn(write(network.clone(), card, letters)));
+            }
+        }
+        links.tasks.push(spawn(accept(actor.clone(), network.clone(), links.members(), arrivals)));
+        links
+    }
+
+    pub(super) fn members(&self) -> Vec<PublicKey> {
+        self.outboxes.keys().copied().collect()
+    }
+
+    /// Sends to one member, or to all.
+    pub(super) fn send(&self, to: Option<PublicKey>, letter: &Letter) {
+        for (_, outbox) in self.outboxes.iter().filter(|(key, _)| to.is_none_or(|to| to == **key)) {
+            let _ = outbox.try_send(letter.clone());
+        }
+    }
+}
+
+fn spawn(work: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
+    AbortOnDropHandle::new(tokio::spawn(work))
+}
+
+async fn write(network: P2pNetwork, to: MemberCard, mut outbox: mpsc::Receiver<Letter>) {
+    let (mut stream, mut letters) = (None::<FrameStream>, Vec::new());
+    while outbox.recv_many(&mut letters, FRAME_LETTERS_MAX).await > 0 {
+        let sent = async {
+            if let Some(mut frames) = stream.take()
+                && frames.send(&letters).await.is_ok()
+                && frames.receive::<()>().await.is_ok()
+            {
+                return Ok(frames);
+            }
+            network
+                .ask(&to.peer_id, &to.addresses, PROTOCOL, &letters)
+                .await
+                .map(|((), frames)| frames)
+        };
+        stream = timeout(ACKNOWLEDGE_WAIT, sent).await.ok().and_then(Result::ok);
+        letters.clear();
+        if stream.is_none() {
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+async fn accept(
+    actor: ConsensusActor,
+    network: P2pNetwork,
+    members: Vec<PublicKey>,
+    arrivals: mpsc::Sender<Arrival>,
+) {
+    let mut incoming = loop {
+        match network.accept(PROTOCOL) {
+            Ok(incoming) => break incoming,
+            // The task of the view before has not ended yet.
+            Err(_) => sleep(RETRY_PAUSE / 10).await,
+        }
+    };
+    // A member's new stream ends its old one.
+    let mut readers = HashMap::new();
+    while let Some((peer_id, frames)) = incoming.next().await {
+        if let Some(from) = transport_key(&peer_id).filter(|key| members.contains(key)) {
+            let reading = read(actor.clone(), from, frames, arrivals.clone());
+            readers.insert(from, spawn(async { drop(reading.await) }));
+        }
+    }
+}
+
+/// Readers wait in line for the driver, so one that floods it takes no more than its turn.
+async fn read(
+    actor: ConsensusActor,
+    from: PublicKey,
+    mut frames: FrameStream,
+    arrivals: mpsc::Sender<Arrival>,
+) -> Result<(), P2pError> {
+    loop {
+        let letters: Vec<Letter> = frames.receive_question().await?;
+        for letter in letters.into_iter().take(FRAME_LETTERS_MAX) {
+            let mut objection = None;
+            if let (_, ChainMessage::Replica(message)) = &letter {
+                for transaction in message.transactions().iter().take(MEMBERS_MAX) {
+                    objection = objection.or(actor.object_to(transaction).await);
+                }
+            }
+            arrivals
+                .send(Arrival { from, letter, objection })
+                .await
+                .map_err(|_| P2pError::Ended)?;
+        }
+    }
+}

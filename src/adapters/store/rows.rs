@@ -1,0 +1,164 @@
+//! Tables of JSON documents by a text, for those who need no more than that.
+
+use redb::{TableDefinition, WriteTransaction};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::copy::TableCopier;
+use super::writer::Op;
+use super::{Store, StoreError, unless_absent};
+
+/// One of these tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowTable {
+    /// This node's part in the chain of its federation. No backup has it, as none has the membership.
+    Chain,
+    /// Decided blocks.
+    Blocks,
+}
+
+impl RowTable {
+    const BACKED_UP: &[Self] = &[Self::Blocks];
+
+    fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
+        TableDefinition::new(match self {
+            Self::Chain => "chain",
+            Self::Blocks => "blocks",
+        })
+    }
+}
+
+/// Changes that are made in their order, all or none.
+#[derive(Debug, Default)]
+pub struct RowBatch(Vec<(RowTable, String, RowChange)>);
+
+#[derive(Debug)]
+enum RowChange {
+    Put(Vec<u8>),
+    Remove,
+    RemovePrefix,
+}
+
+impl RowBatch {
+    /// Writes a row. The maps in `value` have texts as keys, as JSON demands.
+    pub fn put(&mut self, table: RowTable, key: impl Into<String>, value: &impl Serialize) {
+        self.0.push((
+            table,
+            key.into(),
+            RowChange::Put(serde_json::to_vec(value).unwrap_or_default()),
+        ));
+    }
+
+    /// Removes a row, if it is there.
+    pub fn remove(&mut self, table: RowTable, key: impl Into<String>) {
+        self.0.push((table, key.into(), RowChange::Remove));
+    }
+
+    /// Removes the rows whose keys begin with `prefix`.
+    pub fn remove_prefix(&mut self, table: RowTable, prefix: impl Into<String>) {
+        self.0.push((table, prefix.into(), RowChange::RemovePrefix));
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let bytes =
+            |change: &RowChange| if let RowChange::Put(json) = change { json.len() } else { 0 };
+        self.0.iter().map(|(_, _, change)| bytes(change)).sum()
+    }
+
+    pub(super) fn write(&self, write: &WriteTransaction) -> Result<(), redb::Error> {
+        for changes in self.0.chunk_by(|a, b| a.0 == b.0) {
+            let mut table = write.open_table(changes[0].0.definition())?;
+            for (_, key, change) in changes {
+                match change {
+                    RowChange::Put(json) => drop(table.insert(key.as_str(), json.as_slice())?),
+                    RowChange::Remove => drop(table.remove(key.as_str())?),
+                    RowChange::RemovePrefix => {
+                        table.retain_in(key.as_str()..end_of(key).as_str(), |_, _| false)?
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A key behind those that begin with `prefix`.
+fn end_of(prefix: &str) -> String {
+    format!("{prefix}{}", char::MAX)
+}
+
+fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, redb::Error> {
+    serde_json::from_slice(json)
+        .map_err(|error| redb::Error::Corrupted(format!("row {key}: {error}")))
+}
+
+impl Store {
+    /// Makes the changes. Answers when they are on disk, and at once if there are none.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn write_rows(&self, batch: RowBatch) -> Result<(), StoreError> {
+        if batch.0.is_empty() {
+            return Ok(());
+        }
+        self.submit(Op::Rows(batch)).await.map(drop)
+    }
+
+    /// Looks up a row. Reads the disk: not for a thread that must not wait.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`], also if it is no `T`.
+    pub fn row<T: DeserializeOwned>(
+        &self,
+        table: RowTable,
+        key: &str,
+    ) -> Result<Option<T>, StoreError> {
+        self.read(|read| {
+            let Some(table) = unless_absent(read.open_table(table.definition()))? else {
+                return Ok(None);
+            };
+            table.get(key)?.map(|json| parse(key, json.value())).transpose()
+        })
+    }
+
+    /// The rows whose keys begin with `prefix`, in the order of their keys. Reads the disk.
+    ///
+    /// # Errors
+    /// As [`Store::row`].
+    pub fn rows<T: DeserializeOwned>(
+        &self,
+        table: RowTable,
+        prefix: &str,
+    ) -> Result<Vec<T>, StoreError> {
+        self.rows_from(table, prefix, prefix, usize::MAX)
+    }
+
+    /// The same from the key `first` on, until they have more than `bytes_max`.
+    pub(super) fn rows_from<T: DeserializeOwned>(
+        &self,
+        table: RowTable,
+        prefix: &str,
+        first: &str,
+        bytes_max: usize,
+    ) -> Result<Vec<T>, StoreError> {
+        self.read(|read| {
+            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let Some(table) = unless_absent(read.open_table(table.definition()))? else {
+                return Ok(rows);
+            };
+            for row in table.range(first..end_of(prefix).as_str())? {
+                let (key, json) = row?;
+                rows.push(parse(key.value(), json.value())?);
+                bytes += json.value().len();
+                if bytes > bytes_max {
+                    break;
+                }
+            }
+            Ok(rows)
+        })
+    }
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    RowTable::BACKED_UP.iter().try_for_each(|table| tables.copy(table.definition()))
+}

@@ -1,0 +1,192 @@
+//! What a federation decides together: its genesis document, its validators, its blocks.
+
+use axum::Json;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use crate::domain::chain::DecidedBlock;
+use crate::domain::digest::Digest;
+use crate::domain::id::NodeId;
+use crate::http::app::{App, RequestDeadline};
+use crate::http::body::Body;
+use crate::http::error::ApiError;
+use crate::http::openapi::forms::{DigestHex, NodeIdHex};
+use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
+use crate::messages::consensus::{ChainStatus, MotionRequest};
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    let changes = [routes!(found), routes!(sign), routes!(admit), routes!(expel), routes!(adopt)];
+    vec![
+        group(Class::Read, RateLimit::Read, TimeLimit::Request, [routes!(status), routes!(blocks)]),
+        group(Class::Privileged, RateLimit::Privileged, TimeLimit::Request, changes),
+    ]
+}
+
+/// Tells who decides, and how far they are.
+#[utoipa::path(get, path = "/api/v1/federation/chain", responses((status = 200, body = ChainStatus)))]
+async fn status(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.status(deadline).await??))
+}
+
+/// Which blocks.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct BlocksQuery {
+    /// Only those above this height.
+    #[param(nullable = false, maximum = 2_147_483_647)]
+    after: Option<u32>,
+}
+
+/// A page of blocks.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(examples(json!({ "blocks": [] })))]
+struct BlockPage {
+    /// Oldest first, each with its votes; none at the end. `docs/consensus.md` has their form.
+    #[schema(value_type = Vec<Object>)]
+    blocks: Vec<DecidedBlock>,
+}
+
+/// Lists decided blocks.
+#[utoipa::path(
+    get,
+    path = "/api/v1/federation/blocks",
+    params(BlocksQuery),
+    responses((status = 200, body = BlockPage)),
+)]
+async fn blocks(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    query: Result<Query<BlocksQuery>, QueryRejection>,
+) -> Result<Json<BlockPage>, ApiError> {
+    let first = u64::from(query?.after.unwrap_or_default()) + 1;
+    Ok(Json(BlockPage { blocks: app.handles.consensus.blocks(deadline, first).await?? }))
+}
+
+/// What to found.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(examples(json!({ "name": "home" })))]
+struct FoundRequest {
+    /// What people call the federation.
+    #[schema(min_length = 1, max_length = 64)]
+    name: String,
+    /// How many of the members must sign: more than half; more than two thirds unless told otherwise.
+    #[schema(minimum = 2, maximum = 16)]
+    threshold: Option<usize>,
+}
+
+/// Drafts and signs a genesis document.
+///
+/// Its founders are the present members. The federation is founded when enough of them have signed. Asked again
+/// with the same words, it goes on with the same draft.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/genesis",
+    request_body = FoundRequest,
+    responses(
+        (status = 200, body = ChainStatus),
+        (status = 409, description = "There are too few members, or it is founded already."),
+    ),
+)]
+async fn found(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    Body(request): Body<FoundRequest>,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.found(deadline, request.name, request.threshold).await??))
+}
+
+/// Which draft.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(examples(json!({ "id": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664" })))]
+struct DraftRequest {
+    /// The SHA-256 of the document in its canonical form.
+    #[schema(value_type = DigestHex)]
+    id: Digest,
+}
+
+/// Signs the genesis document that another member drafted.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/genesis/sign",
+    request_body = DraftRequest,
+    responses(
+        (status = 200, body = ChainStatus),
+        (status = 409, description = "There is no such draft, or this node is no founder."),
+    ),
+)]
+async fn sign(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    Body(request): Body<DraftRequest>,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.sign_draft(deadline, request.id).await??))
+}
+
+/// Whom a motion is about.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
+struct MotionSubject {
+    /// Id of the node.
+    #[schema(value_type = NodeIdHex)]
+    node_id: NodeId,
+}
+
+/// Backs the motion that a member gets a vote.
+///
+/// A motion is carried when more than half of the validators back it.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/motions/admit",
+    request_body = MotionSubject,
+    responses(
+        (status = 200, body = ChainStatus),
+        (status = 409, description = "This node has no vote, or the motion would change nothing."),
+    ),
+)]
+async fn admit(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    Body(subject): Body<MotionSubject>,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.back(deadline, MotionRequest::Admit(subject.node_id)).await??))
+}
+
+/// Backs the motion that a validator loses its vote.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/motions/expel",
+    request_body = MotionSubject,
+    responses(
+        (status = 200, body = ChainStatus),
+        (status = 409, description = "This node has no vote, or the motion would change nothing."),
+    ),
+)]
+async fn expel(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    Body(subject): Body<MotionSubject>,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.back(deadline, MotionRequest::Expel(subject.node_id)).await??))
+}
+
+/// Backs the motion that this node's constitution becomes the federation's.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/motions/constitution",
+    responses(
+        (status = 200, body = ChainStatus),
+        (status = 409, description = "This node has no vote, or the motion would change nothing."),
+    ),
+)]
+async fn adopt(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Json<ChainStatus>, ApiError> {
+    Ok(Json(app.handles.consensus.back(deadline, MotionRequest::Constitution).await??))
+}
