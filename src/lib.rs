@@ -9,6 +9,7 @@ pub use bizra_domain as domain;
 
 /// What may be said, and to whom.
 pub mod messages {
+    pub mod accounts;
     pub mod addr;
     pub mod audit;
     pub mod backend;
@@ -21,6 +22,7 @@ pub mod messages {
     pub mod http;
     pub mod identity;
     pub mod inference_router;
+    pub mod ledger;
     pub mod models;
     pub mod pattern_memory;
     pub mod preferences;
@@ -39,6 +41,7 @@ pub mod actors {
     pub mod http;
     pub mod identity;
     pub mod inference_router;
+    pub mod ledger;
     pub mod models;
     pub mod pattern_memory;
     pub mod preferences;
@@ -119,6 +122,7 @@ pub mod http {
     mod health;
     mod identity;
     mod inference;
+    mod ledger;
     pub mod limits;
     mod metrics;
     mod models;
@@ -167,6 +171,7 @@ pub mod cli {
     mod generate;
     pub mod identity;
     mod launch;
+    mod ledger;
     mod manual;
     mod models;
     pub mod passphrase;

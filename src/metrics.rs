@@ -15,6 +15,7 @@ mod federation;
 mod gates;
 mod http;
 mod inference;
+mod ledger;
 mod models;
 mod patterns;
 mod preferences;
@@ -29,6 +30,7 @@ pub use gates::{GateLabels, GateMeter};
 pub use http::{AnswerLabels, HttpLabels};
 pub(crate) use inference::AnswerFigures;
 pub use inference::{AnswerLabel, AttemptLabels, BackendLabel, InferenceMeter, TokenLabels};
+pub use ledger::LedgerMeter;
 pub use models::PullMeter;
 pub use patterns::PatternMeter;
 pub use preferences::{EffectLabel, PreferenceMeter};
@@ -51,6 +53,7 @@ struct MetricsInner {
     gates: gates::GateMetrics,
     http: http::HttpMetrics,
     inference: inference::InferenceMetrics,
+    ledger: LedgerMeter,
     patterns: PatternMeter,
     pulls: PullMeter,
     preferences: PreferenceMeter,
@@ -83,6 +86,7 @@ impl Metrics {
         let http = http::HttpMetrics::register(registry.sub_registry_with_prefix("http"));
         let inference =
             inference::InferenceMetrics::register(registry.sub_registry_with_prefix("inference"));
+        let ledger = LedgerMeter::register(registry.sub_registry_with_prefix("ledger"));
         let patterns = PatternMeter::register(registry.sub_registry_with_prefix("pattern"));
         let preferences = preferences::register(registry);
         let proofs = proofs::ProofMetrics::register(registry);
@@ -99,6 +103,7 @@ impl Metrics {
             gates,
             http,
             inference,
+            ledger,
             patterns,
             pulls,
             preferences,

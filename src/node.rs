@@ -14,8 +14,8 @@ use tracing::{info, warn};
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
-    audit, backend, consensus, envelope, gate_chain, gossip, identity, models, pattern_memory,
-    preferences,
+    audit, backend, consensus, envelope, gate_chain, gossip, identity, ledger, models,
+    pattern_memory, preferences,
 };
 use crate::adapters::audit::{AuditLog, FileLimits};
 use crate::adapters::constitution_file::read;
@@ -37,6 +37,7 @@ use crate::domain::passphrase::Passphrase;
 use crate::domain::replay::ReplayLimits;
 use crate::gate_runner::GateRunner;
 use crate::logging;
+use crate::messages::accounts::Accounts;
 use crate::messages::addr::Deadline;
 use crate::messages::event::{Events, Topic};
 use crate::messages::gate_chain::ReloadError;
@@ -207,6 +208,18 @@ async fn assemble<T>(
         meter: envelope_meter.clone(),
     });
 
+    let (membership, books) = (Membership::default(), Arc::downgrade(&store));
+    let charge = move |debit| drop(books.upgrade().map(|store| store.charge(debit)));
+    let accounts = Accounts::new(store.budgets(clock::now_ms())?, metrics.ledger(), charge);
+    let ledger_actor = ledger::LedgerActor {
+        accounts: accounts.clone(),
+        store: Arc::clone(&store),
+        membership: membership.clone(),
+        meter: metrics.ledger(),
+        changing: Arc::default(),
+    };
+    let (ledger_child, ledger) = plan.actor(ledger::NAME, move || ledger_actor.clone());
+
     let edge_backend =
         backend::edge::EdgeBackend::from_config(&config.inference.edge, data_dir.clone())
             .publishing_to(&events);
@@ -241,13 +254,12 @@ async fn assemble<T>(
         &metrics,
         Some(events.clone()),
     )
-    .sealing_into(&store);
+    .sealing_into(&store, &accounts);
     let (router_child, inference) =
         plan.actor(inference_router::NAME, move || router_actor.clone());
     inference_children.push(router_child);
     let inference_child = plan.group(plan::INFERENCE, inference_children);
 
-    let membership = Membership::default();
     let gossip_actor = gossip::GossipActor {
         membership: membership.clone(),
         config: config.gossip.clone(),
@@ -306,6 +318,8 @@ async fn assemble<T>(
         gate_chain,
         envelope,
         audit,
+        ledger,
+        accounts,
         inference,
         gossip,
         consensus,
@@ -318,6 +332,7 @@ async fn assemble<T>(
         identity_child,
         gate_chain_child,
         envelope_child,
+        ledger_child,
         inference_child,
         gossip_child,
         consensus_child,

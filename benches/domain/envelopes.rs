@@ -90,7 +90,7 @@ pub(super) fn operations(
             let (envelope, ids) = (envelope.clone(), Arc::clone(&ids));
             async move {
                 let draft = Box::new(draft(ids.fetch_add(1, Ordering::Relaxed)));
-                let made = envelope.create(wait(), draft).await;
+                let made = envelope.create(wait(), draft, None).await;
                 assert!(made.is_ok_and(|made| made.is_ok()));
             }
         })

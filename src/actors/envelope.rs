@@ -26,6 +26,7 @@ use crate::domain::profile::GateProfile;
 use crate::domain::reject::RejectCode;
 use crate::domain::replay::{Nonce, ReplayError, ReplayLimits, ReplayWindow};
 use crate::domain::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
+use crate::messages::accounts::Bill;
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
 use crate::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX, EnvelopeMsg};
 use crate::messages::event::Events;
@@ -122,8 +123,8 @@ impl Actor for EnvelopeActor {
         let service = Arc::clone(service);
         let deadline = context.deadline();
         match message {
-            EnvelopeMsg::Create { draft, reply } => context.spawn(async move {
-                let sealed = service.create(*draft, deadline).await;
+            EnvelopeMsg::Create { draft, bill, reply } => context.spawn(async move {
+                let sealed = service.create(*draft, bill, deadline).await;
                 service.publish_created(&sealed);
                 reply.send(sealed);
             }),
@@ -169,6 +170,7 @@ impl EnvelopeService {
     async fn create(
         &self,
         draft: EnvelopeDraft,
+        bill: Option<Box<Bill>>,
         deadline: Deadline,
     ) -> Result<SealedEnvelope, SealError> {
         let key = match self.key.load_full() {
@@ -183,12 +185,16 @@ impl EnvelopeService {
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
         let id = sealed.id;
         let head = EnvelopeHead::of(&sealed).map_err(SealError::Unavailable)?;
-        let appended = self.store.append_envelope(head, entry, sealed.to_bytes()).await;
+        let debit = bill.as_ref().map(|bill| bill.debit.clone());
+        let appended = self.store.append_envelope(head, entry, sealed.to_bytes(), debit).await;
         match appended.map_err(|error| match error {
             StoreError::DiskFull { .. } => SealError::Full(error.to_string()),
             _ => unavailable(error),
         })? {
-            Appended::New => Ok(sealed),
+            Appended::New => {
+                bill.inspect(|bill| bill.paid());
+                Ok(sealed)
+            }
             Appended::Existing(bytes) => {
                 let logged = bytes.map(|bytes| read_logged(id, &bytes)).transpose()?;
                 let logged = logged.filter(|logged| logged.is_of_the_draft_of(&sealed));

@@ -29,6 +29,7 @@ use members::Federation;
 mod checks;
 mod exchange;
 mod members;
+mod receipts;
 mod visitors;
 mod work;
 

@@ -27,17 +27,20 @@ use crate::adapters::store::{Store, StoreError};
 use crate::config;
 use crate::domain::envelope::{EnvelopeId, SealError};
 use crate::domain::gate::{GateInput, Receipt};
+use crate::domain::gossip::roster::transport_key;
 use crate::domain::inference::affinity::ConversationKey;
 use crate::domain::inference::conversation::Form;
 use crate::domain::inference::route::{self, Offer, RouteStep, Stock};
 use crate::domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
-use crate::domain::inference::{breaker, retry};
+use crate::domain::inference::{breaker, estimate, retry};
+use crate::domain::ledger::{Demand, LOCAL, member_account};
 use crate::domain::profile::GateProfile;
 use crate::domain::rate::ClientAddr;
 use crate::domain::reject::RejectCode;
 use crate::gate_runner::GateRunner;
+use crate::messages::accounts::{Accounts, TokenHold};
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::envelope::EnvelopeMsg;
@@ -96,6 +99,13 @@ impl BackendAddr {
     /// Whether nobody is there. Then it is neither tried nor shown.
     fn is_vacant(&self) -> bool {
         matches!(self, Self::Peer(place) if place.is_vacant())
+    }
+
+    /// Who works there now, as the ledger names it.
+    fn machine(&self) -> String {
+        let Self::Peer(place) = self else { return LOCAL.to_owned() };
+        let key = place.link().and_then(|link| transport_key(&link.peer_id));
+        key.map_or_else(|| place.name().to_owned(), |key| member_account(key.node_id()))
     }
 
     async fn models(&self, deadline: Deadline) -> Result<Vec<ModelInfo>, CallError> {
@@ -179,6 +189,7 @@ pub struct InferenceRouterActor {
     meter: InferenceMeter,
     /// Where answers are logged. What could not be is not worked out.
     store: Option<Arc<Store>>,
+    accounts: Accounts,
 }
 
 impl InferenceRouterActor {
@@ -196,13 +207,23 @@ impl InferenceRouterActor {
         let listing = ModelLists::new(Arc::clone(&backends));
         let pool = BackendPool::new(backends, rules, metrics, events.clone());
         let meter = metrics.inference();
-        Self { gates, envelope, pool, listing, events, meter, store: None }
+        Self {
+            gates,
+            envelope,
+            pool,
+            listing,
+            events,
+            meter,
+            store: None,
+            accounts: Accounts::default(),
+        }
     }
 
-    /// The same, which refuses requests at once while their answers could not be logged in `store`.
+    /// The same, which refuses requests at once while their answers could not be logged in `store`, and holds
+    /// callers to their budgets.
     #[must_use]
-    pub fn sealing_into(self, store: &Arc<Store>) -> Self {
-        Self { store: Some(Arc::clone(store)), ..self }
+    pub fn sealing_into(self, store: &Arc<Store>, accounts: &Accounts) -> Self {
+        Self { accounts: accounts.clone(), store: Some(Arc::clone(store)), ..self }
     }
 }
 
@@ -289,6 +310,30 @@ impl InferenceRouterActor {
         envelope_id: Option<EnvelopeId>,
         deadline: Deadline,
     ) -> Result<Answer, InferenceError> {
+        let demand = Demand {
+            model: request.model.as_deref(),
+            input_max: estimate::prompt_tokens_max(&request),
+            output_max: request.max_tokens,
+        };
+        let hold = self.accounts.reserve(client, demand)?;
+        (request.model, request.max_tokens) =
+            (hold.reservation.model.clone(), hold.reservation.output_max);
+        let answer = self.answer(request_id, &hold, request, progress, envelope_id, deadline).await;
+        if !matches!(answer, Ok(_) | Err(InferenceError::Cancelled)) {
+            hold.fail();
+        }
+        answer
+    }
+
+    async fn answer(
+        self,
+        request_id: String,
+        hold: &Arc<TokenHold>,
+        mut request: InferenceRequest,
+        progress: Option<mpsc::Sender<Progress>>,
+        envelope_id: Option<EnvelopeId>,
+        deadline: Deadline,
+    ) -> Result<Answer, InferenceError> {
         let (began, allowed) = (Instant::now(), deadline.remaining());
         if let Some(refusal) = self.store.as_ref().and_then(|store| store.refusal()) {
             return Err(match &*refusal {
@@ -311,7 +356,7 @@ impl InferenceRouterActor {
         let conversation = ConversationKey::of(&request);
         let Plan { steps, way_out } = self.plan(&mut request, conversation, step()).await?;
         let until = deadline.earlier_by((deadline.remaining() / 10).min(RESERVE_MAX));
-        let mut attempts = Attempts::new(&self.pool, &request, client, progress, until, deadline);
+        let mut attempts = Attempts::new(&self.pool, &request, hold, progress, until, deadline);
         let (tier, mut generated) = match attempts.run(&steps).await {
             Err(InferenceError::Unable { field, reason }) => {
                 let reason = self.able(&request, reason, step()).await;
@@ -338,6 +383,7 @@ impl InferenceRouterActor {
         let output =
             self.judge(GateProfile::InferenceOutput, output.inputs(), discard, step()).await?;
         let is_degraded = route::is_degraded(request.tier, tier);
+        let bill = Box::new(attempts.bill(&generated));
         let (attempts, queued) = attempts.into_done();
         let proof = AnswerProof {
             request_id: &request_id,
@@ -351,7 +397,8 @@ impl InferenceRouterActor {
             output: &output,
         };
         let draft = proof.draft()?;
-        let sealed = self.envelope.create(step(), Box::new(draft)).await.map_err(unanswered)?;
+        let sealed =
+            self.envelope.create(step(), Box::new(draft), Some(bill)).await.map_err(unanswered)?;
         let envelope = sealed.map_err(|error| match error {
             SealError::Invalid(reason) => InferenceError::Failed(reason),
             SealError::Unavailable(reason) => InferenceError::Unavailable(reason),

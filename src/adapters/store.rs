@@ -29,6 +29,7 @@ use tokio::sync::oneshot;
 
 use crate::clock;
 use crate::domain::envelope::{ClockFault, EnvelopeHead, EnvelopeId, LogRange, LogRetention};
+use crate::domain::ledger::Posting;
 use crate::domain::replay::Nonce;
 use crate::domain::tlog::Hash;
 
@@ -36,6 +37,7 @@ mod about;
 mod chain;
 mod copy;
 mod federation;
+mod ledger;
 mod log;
 mod patterns;
 mod preferences;
@@ -316,7 +318,8 @@ impl Store {
         let _ = self.shared.retention.set(retention);
     }
 
-    /// Logs an envelope with its head, and `entry` in the transparency log, unless its id is in the log.
+    /// Logs an envelope with its head, `entry` in the transparency log and `debit` in the books, unless its id is
+    /// in the log.
     /// Answers when that is on disk.
     ///
     /// # Errors
@@ -326,8 +329,9 @@ impl Store {
         head: EnvelopeHead,
         entry: Hash,
         json: Vec<u8>,
+        debit: Option<Posting>,
     ) -> Result<Appended, StoreError> {
-        match self.submit(Op::Append { head, entry, json }).await? {
+        match self.submit(Op::Append { head, entry, json, debit: debit.map(Box::new) }).await? {
             WriteOutcome::Appended(appended) => Ok(appended),
             _ => Err(StoreError::Closed),
         }
@@ -473,17 +477,22 @@ impl Store {
     }
 
     async fn submit(&self, op: Op) -> Result<WriteOutcome, StoreError> {
+        self.enqueue(op)?.await.map_err(|_| StoreError::Closed)?
+    }
+
+    fn enqueue(
+        &self,
+        op: Op,
+    ) -> Result<oneshot::Receiver<Result<WriteOutcome, StoreError>>, StoreError> {
         let (reply, outcome) = oneshot::channel();
-        {
-            let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
-            let queue = queue.as_ref().ok_or(StoreError::Closed)?;
-            let job = WriteJob { op, reply, _waiting: Waiting::new(&self.waiting) };
-            queue.try_send(job).map_err(|error| match error {
-                TrySendError::Full(_) => StoreError::Busy,
-                TrySendError::Disconnected(_) => StoreError::Closed,
-            })?;
-        }
-        outcome.await.map_err(|_| StoreError::Closed)?
+        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let queue = queue.as_ref().ok_or(StoreError::Closed)?;
+        let job = WriteJob { op, reply, _waiting: Waiting::new(&self.waiting) };
+        queue.try_send(job).map_err(|error| match error {
+            TrySendError::Full(_) => StoreError::Busy,
+            TrySendError::Disconnected(_) => StoreError::Closed,
+        })?;
+        Ok(outcome)
     }
 }
 

@@ -14,6 +14,7 @@ use crate::cli::engine::EngineCommand;
 use crate::cli::generate::GenerateArgs;
 use crate::cli::identity::parse_node_id;
 use crate::cli::launch::LaunchArgs;
+use crate::cli::ledger::{KeysCommand, PoolCommand};
 use crate::cli::manual::{CompletionsArgs, ManArgs};
 use crate::cli::models::ModelsArgs;
 use crate::cli::patterns::PatternsCommand;
@@ -82,6 +83,20 @@ pub(super) enum Command {
     Log(LogCommand),
     /// Print the API token, or make a new one
     Token(TokenArgs),
+    /// Give people and programs API keys with budgets; alone it lists them
+    Keys {
+        #[command(subcommand)]
+        command: Option<KeysCommand>,
+    },
+    /// Print who used how much of which model on which machine
+    Usage {
+        /// Of so many days (UTC), today included; at most 400
+        #[arg(long, value_name = "N", default_value_t = 1)]
+        days: u32,
+    },
+    /// Print who gave and who took in the federation
+    #[command(subcommand)]
+    Pool(PoolCommand),
     /// Check or print the record of privileged calls; needs no node
     #[command(subcommand)]
     Audit(AuditCommand),

@@ -17,8 +17,8 @@ use crate::cli::fetch::installed_model_of_node;
 use crate::cli::models::ModelsArgs;
 use crate::cli::{
     audit, backup, chain, constitution, doctor, engine, envelope, federation, generate, identity,
-    launch, manual, models, patterns, preferences, printable, replay, run as conversation, show,
-    tlog, token, top,
+    launch, ledger, manual, models, patterns, preferences, printable, replay, run as conversation,
+    show, tlog, token, top,
 };
 use crate::domain::fault::Fault;
 use crate::domain::inference::recorded::AskedAgain;
@@ -71,6 +71,11 @@ async fn carry_out(
             let limit = usize::try_from(limit).unwrap_or(usize::MAX);
             audit::show(limit, &target.config()?.node.data_dir, say.out, say.is_json)
         }
+        Command::Keys { command } => {
+            ledger::keys(command.unwrap_or(ledger::KeysCommand::List), &target.client()?, say).await
+        }
+        Command::Usage { days } => ledger::usage(days, &target.client()?, say).await,
+        Command::Pool(command) => ledger::pool(command, &target.client()?, say).await,
         Command::Status => {
             let status = target.client()?.get(&["status"]).await?;
             say.answer(&status, show::fields)

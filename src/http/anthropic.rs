@@ -27,8 +27,8 @@ use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
-        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(create)]),
-        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(count_tokens)]),
+        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(create)]).for_keys(),
+        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(count_tokens)]).for_keys(),
     ]
 }
 

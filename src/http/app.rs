@@ -183,7 +183,7 @@ impl FromRequestParts<App> for ClientTimeout {
 }
 
 /// Who sends this request, as one of the clients between whom work is shared. Callers of this
-/// machine are one client, and so is whoever comes through a proxy on it.
+/// machine are one client, and so is whoever comes through a proxy on it. Each API key is one.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestClient(pub(super) ClientAddr);
 
@@ -191,6 +191,9 @@ impl FromRequestParts<App> for RequestClient {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &App) -> Result<Self, Infallible> {
+        if let Some(holder) = parts.extensions.get::<Self>() {
+            return Ok(*holder);
+        }
         let peer = parts.extensions.get::<PeerAddr>().map(|peer| peer.0.ip());
         Ok(Self(peer.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)).into()))
     }

@@ -11,6 +11,7 @@ use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
 use crate::config::AuthMode;
+use crate::domain::ledger::KEY_PREFIX;
 use crate::http::error::ApiError;
 use crate::http::proxies::is_of_a_proxy;
 use crate::http::server::PeerAddr;
@@ -114,7 +115,9 @@ impl Auth {
         match (given.next().map(|value| bearer(value.as_bytes())), given.next()) {
             (Some(Some(token)), None) if self.token.load().is(token) => Ok(()),
             (Some(Some(_)), None) => refused("this is not the token of this node"),
-            (None, _) => refused("this needs the node's token; `bizra token` prints it"),
+            (None, _) => refused(
+                "this needs the node's token; `bizra token` prints it. For asking models an API key will do",
+            ),
             _ => refused("authorization must be given once, as: Bearer <token>"),
         }
     }
@@ -139,6 +142,22 @@ impl Auth {
             (_, AuthMode::TrustLoopback, true) => false,
         }
     }
+}
+
+/// The API key that a request shows, as clients of OpenAI or of Anthropic do.
+pub(super) fn api_key(headers: &HeaderMap) -> Option<&[u8]> {
+    let bearers =
+        headers.get_all(AUTHORIZATION).iter().filter_map(|value| bearer(value.as_bytes()));
+    bearers
+        .chain(headers.get(X_API_KEY).map(AsRef::as_ref))
+        .find(|it| it.starts_with(KEY_PREFIX.as_bytes()))
+}
+
+pub(super) fn not_for_keys() -> ApiError {
+    ApiError::forbidden(
+        "NOT_FOR_KEYS",
+        "an API key is for asking models; this is for the node's owner, with its token",
+    )
 }
 
 /// The token of an `Authorization: Bearer` value (RFC 6750); the scheme's case does not matter.

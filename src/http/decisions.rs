@@ -20,7 +20,7 @@ use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 const QUESTIONS_MAX: usize = 64;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(decide)])]
+    vec![group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(decide)]).for_keys()]
 }
 
 /// Typed questions, and what they are about.

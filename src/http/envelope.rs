@@ -46,7 +46,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimit::Read,
             TimeLimit::Request,
             [routes!(verify), routes!(find), routes!(attest), routes!(prove)],
-        ),
+        )
+        .for_keys(),
         group(
             Class::Privileged,
             RateLimit::Privileged,
@@ -121,7 +122,7 @@ pub(super) async fn create(
         gates: None,
         payload: request.payload,
     };
-    let sealed = app.handles.envelope.create(deadline, Box::new(draft)).await??;
+    let sealed = app.handles.envelope.create(deadline, Box::new(draft), None).await??;
     let mut answer = Value::clone(&sealed.json);
     if let Some(fields) = answer.as_object_mut() {
         fields.insert("envelope".into(), Value::clone(&sealed.json));

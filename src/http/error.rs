@@ -122,6 +122,13 @@ impl ApiError {
         self
     }
 
+    /// The same for a time that is known, however long.
+    #[must_use]
+    pub(super) fn not_before(mut self, wait: Duration) -> Self {
+        self.0.retry_after_s = Some(u32::try_from(wait.as_secs() + 1).unwrap_or(u32::MAX));
+        self
+    }
+
     /// 504. The same work would take as long again, so clients are told not to repeat it.
     pub fn timeout() -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, "TIMEOUT", "there was no whole answer in time")
@@ -222,7 +229,11 @@ impl IntoResponse for ApiError {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
         let is_lasting = [StatusCode::GATEWAY_TIMEOUT, StatusCode::INSUFFICIENT_STORAGE];
-        if is_lasting.contains(&self.0.status) || self.0.code == FORMAT_NOT_KEPT {
+        // Clients do not wait longer than a minute, but ask again at once.
+        if self.0.retry_after_s > Some(61)
+            || is_lasting.contains(&self.0.status)
+            || self.0.code == FORMAT_NOT_KEPT
+        {
             response.headers_mut().insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
         }
         if self.0.status == StatusCode::UNAUTHORIZED {
@@ -364,6 +375,7 @@ impl From<InferenceError> for ApiError {
             InferenceError::PoolUnavailable(reason) => {
                 Self::unavailable("POOL_UNAVAILABLE", reason.clone()).with_log_reason(reason)
             }
+            InferenceError::Denied(denial) => denial.into(),
             InferenceError::Busy { wait } => {
                 Self::unavailable("INFERENCE_BUSY", error.to_string()).after(wait)
             }

@@ -139,6 +139,13 @@ impl Generation {
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
         let mut preferences = None;
         if let Some((place, subject)) = preferences_of {
+            let key =
+                self.app.handles.accounts.budgets().key_of(self.client).map(|key| key.name.clone());
+            if key.is_some_and(|name| name != subject) {
+                let error =
+                    "an API key reads no preferences but those of the subject of its own name";
+                return Err(ApiError::forbidden("NOT_FOR_KEYS", error).with_details(place));
+            }
             // What the node adds itself does not count as the caller's.
             let (soon, system) =
                 (self.deadline.at_most(self.app.limits.request_timeout), request.system.take());

@@ -13,7 +13,7 @@ use utoipa_axum::routes;
 use crate::domain::envelope::EnvelopeId;
 use crate::domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
 use crate::domain::inference::{Attempt, InferenceRequest, ModelInfo, Tier};
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::{Body, read_as};
 use crate::http::error::ApiError;
 use crate::http::generation::{Asked, Finished, Generation, ResponseEncoder, event};
@@ -32,8 +32,9 @@ pub(super) const GENERATE: &str = "/api/v1/inference/generate";
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
-        group(Class::Read, RateLimit::Read, TimeLimit::Request, [routes!(models), routes!(tier)]),
-        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(generate)]),
+        group(Class::Read, RateLimit::Read, TimeLimit::Request, [routes!(models), routes!(tier)])
+            .for_keys(),
+        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(generate)]).for_keys(),
     ]
 }
 
@@ -358,10 +359,12 @@ impl From<ModelInfo> for SeenModel {
 /// Only what was really seen.
 #[utoipa::path(get, path = "/api/v1/inference/models", responses((status = 200, body = SeenModels)))]
 pub(super) async fn models(
+    RequestClient(client): RequestClient,
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<SeenModels>, ApiError> {
-    let models = app.handles.inference.models(deadline).await?;
+    let mut models = app.handles.inference.models(deadline).await?;
+    models.retain(|model| app.handles.accounts.allows(client, &model.name));
     Ok(Json(SeenModels { models: models.into_iter().map(SeenModel::from).collect() }))
 }
 

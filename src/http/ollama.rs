@@ -30,7 +30,7 @@ use crate::domain::inference::route::find_model;
 use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall};
 use crate::domain::model_store::PullStage;
 use crate::domain::model_store::pulls::{PullInfo, PullState};
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::error_shape::ErrorShape;
@@ -53,9 +53,11 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimit::Read,
             TimeLimit::Request,
             [routes!(version), routes!(tags), routes!(ps), routes!(show)],
-        ),
-        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embed_texts)]),
-        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(chat), routes!(generate)]),
+        )
+        .for_keys(),
+        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embed_texts)]).for_keys(),
+        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(chat), routes!(generate)])
+            .for_keys(),
         group(Class::Privileged, RateLimit::Privileged, TimeLimit::Generate, [routes!(pull)]),
     ]
 }
@@ -539,10 +541,12 @@ pub(in crate::http) struct OllamaModels {
 /// Lists the models for Ollama's clients.
 #[utoipa::path(get, path = "/api/tags", responses((status = 200, body = OllamaModels)))]
 pub(super) async fn tags(
+    RequestClient(client): RequestClient,
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OllamaModels>, ApiError> {
-    let models = app.handles.inference.models(deadline).await?;
+    let mut models = app.handles.inference.models(deadline).await?;
+    models.retain(|model| app.handles.accounts.allows(client, &model.name));
     let all = auto(&models).into_iter().chain(models);
     Ok(Json(OllamaModels { models: all.map(|model| listed(&model)).collect() }))
 }
@@ -797,11 +801,13 @@ pub(in crate::http) struct OllamaEmbeddings {
 pub(super) async fn embed_texts(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
     Body(request): Body<EmbedRequest>,
 ) -> Result<Json<OllamaEmbeddings>, ApiError> {
     let id = app.embedder.id();
     check_name(request.model.as_deref(), id)?;
     check_dimensions(request.dimensions, id)?;
-    let (embeddings, prompt_eval_count) = embed(&app, deadline, texts(request.input)?).await?;
+    let (embeddings, prompt_eval_count) =
+        embed(&app, client, deadline, texts(request.input)?).await?;
     Ok(Json(OllamaEmbeddings { model: id.name.clone(), embeddings, prompt_eval_count }))
 }

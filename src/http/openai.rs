@@ -39,14 +39,16 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimit::Read,
             TimeLimit::Request,
             [routes!(models::list), routes!(models::find)],
-        ),
-        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embeddings::create)]),
+        )
+        .for_keys(),
+        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embeddings::create)]).for_keys(),
         group(
             Class::Act,
             RateLimit::Act,
             TimeLimit::Generate,
             [routes!(chat), routes!(completions), routes!(responses::create)],
-        ),
+        )
+        .for_keys(),
     ]
 }
 

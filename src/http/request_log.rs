@@ -272,6 +272,8 @@ mod tests {
                 gate_chain: nobody(&metrics),
                 envelope: nobody(&metrics),
                 audit: nobody(&metrics),
+                ledger: nobody(&metrics),
+                accounts: Default::default(),
                 inference: nobody(&metrics),
                 gossip: nobody(&metrics),
                 consensus: nobody(&metrics),

@@ -18,8 +18,9 @@ use tower_http::compression::{CompressionLayer, DefaultPredicate, Predicate};
 use utoipa::openapi::{OpenApi, PathItem};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 pub use crate::http::auth::Class;
+use crate::http::auth::{api_key, not_for_keys};
 use crate::http::error::ApiError;
 pub use crate::http::limits::TimeLimit;
 pub use crate::http::rate::RateLimit;
@@ -27,8 +28,8 @@ use crate::http::request_log::observe;
 use crate::http::server::PeerAddr;
 use crate::http::{
     actors, anthropic, audit, backends, body, chain, constitution, decisions, docs, envelope,
-    federation, gates, health, identity, inference, metrics, models, ollama, openai, patterns,
-    preferences, status, tlog, token, ui, ws,
+    federation, gates, health, identity, inference, ledger, metrics, models, ollama, openai,
+    patterns, preferences, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -59,6 +60,7 @@ pub(super) struct RouteGroup {
     class: Class,
     rate: RateLimit,
     time: TimeLimit,
+    is_for_keys: bool,
     router: Router<App>,
     described: OpenApi,
 }
@@ -72,7 +74,7 @@ pub(super) fn group<const N: usize>(
 ) -> RouteGroup {
     let routes = paths.into_iter().fold(OpenApiRouter::default(), OpenApiRouter::routes);
     let (router, described) = routes.split_for_parts();
-    RouteGroup { class, rate, time, router, described }
+    RouteGroup { class, rate, time, is_for_keys: false, router, described }
 }
 
 /// What the resources declare. It is the same for every node of the process.
@@ -108,6 +110,7 @@ static INTERFACE: LazyLock<Interface> = LazyLock::new(|| {
         patterns::routes(),
         federation::routes(),
         chain::routes(),
+        ledger::routes(),
     ]
     .into_iter()
     .flatten()
@@ -150,6 +153,11 @@ pub fn router(app: App) -> Router {
 }
 
 impl RouteGroup {
+    /// Lets holders of API keys call these routes, which tell nothing of other callers.
+    pub(super) fn for_keys(self) -> Self {
+        Self { is_for_keys: true, ..self }
+    }
+
     fn routes(&self) -> impl Iterator<Item = Route> {
         let Self { class, rate, time, .. } = *self;
         self.described.paths.paths.iter().flat_map(move |(path, item)| {
@@ -241,7 +249,7 @@ fn layered(app: &App, routes: Router<App>) -> Router {
 fn guarded(app: &App, groups: &[RouteGroup]) -> Router<App> {
     groups.iter().fold(Router::new(), |all, group| {
         let wait = group.time.of(&app.limits);
-        let guard = from_fn_with_state((app.clone(), group.class, wait), enter);
+        let guard = from_fn_with_state((app.clone(), group.class, group.is_for_keys, wait), enter);
         let router = group.router.clone().route_layer(guard);
         all.merge(if group.class == Class::Read { router.route_layer(gzip()) } else { router })
     })
@@ -249,12 +257,22 @@ fn guarded(app: &App, groups: &[RouteGroup]) -> Router<App> {
 
 /// Lets the caller in if it may, and gives up on the request when its time is over.
 async fn enter(
-    State((app, class, wait)): State<(App, Class, Duration)>,
+    State((app, class, is_for_keys, wait)): State<(App, Class, bool, Duration)>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
     let peer = request.extensions().get::<PeerAddr>().copied();
-    app.authorize(class, peer, request.headers())?;
+    // Whoever shows a key is held to it, also where none is needed.
+    match api_key(request.headers()).filter(|_| class != Class::Open) {
+        None => app.authorize(class, peer, request.headers())?,
+        Some(secret) => {
+            let holder = app.handles.accounts.identify(secret)?;
+            if !is_for_keys {
+                return Err(not_for_keys());
+            }
+            request.extensions_mut().insert(RequestClient(holder));
+        }
+    }
     let answering = async {
         match class {
             Class::Open | Class::Read => {}

@@ -32,9 +32,9 @@ macro_rules! files {
 const INDEX: &str = include_str!("ui/index.html");
 
 /// What the page loads: names and texts.
-pub(super) const FILES: [(&str, &str); 13] = files![
+pub(super) const FILES: [(&str, &str); 14] = files![
     "app.js" "actors.js" "health.js" "machines.js" "models.js" "node.js" "preact.js" "proof.js"
-    "record.js" "talk.js" "words.js" "style.css" "icon.svg"
+    "record.js" "talk.js" "usage.js" "words.js" "style.css" "icon.svg"
 ];
 
 /// Nothing from elsewhere, nothing inline, and no text that becomes markup: what a model says cannot act.

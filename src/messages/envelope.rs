@@ -7,6 +7,7 @@ use crate::domain::envelope::{
     VerifyReport,
 };
 use crate::domain::tlog::{Hash, InclusionProof, SignedCheckpoint, Tile};
+use crate::messages::accounts::Bill;
 use crate::messages::requests::requests;
 
 /// Envelopes in one batch.
@@ -19,8 +20,8 @@ requests! {
     /// Requests to the envelope actor.
     EnvelopeMsg {
         /// Seals a draft and answers when it is on disk. The draft has its own id and time, so that
-        /// asking again gives the same envelope and one log entry.
-        create => Create { draft: Box<EnvelopeDraft> } -> Result<SealedEnvelope, SealError>;
+        /// asking again gives the same envelope and one log entry. The bill is booked with it, once.
+        create => Create { draft: Box<EnvelopeDraft>, bill: Option<Box<Bill>> } -> Result<SealedEnvelope, SealError>;
         /// Checks an envelope of at most 2 MiB, as received, and records nothing.
         verify => Verify { bytes: Bytes } -> VerifyReport;
         /// Checks at most [`BATCH_MAX`] envelopes of at most [`BATCH_BYTES_MAX`] in all, each as

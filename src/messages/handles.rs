@@ -1,5 +1,6 @@
 //! The addresses of all actors, for the HTTP server and for programs that embed a node.
 
+use crate::messages::accounts::Accounts;
 use crate::messages::addr::Addr;
 use crate::messages::audit::AuditMsg;
 use crate::messages::consensus::ConsensusMsg;
@@ -9,6 +10,7 @@ use crate::messages::gate_chain::GateChainMsg;
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
+use crate::messages::ledger::LedgerMsg;
 use crate::messages::models::ModelsMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
 use crate::messages::preferences::PreferencesMsg;
@@ -27,6 +29,10 @@ pub struct Handles {
     pub envelope: Addr<EnvelopeMsg>,
     /// Records privileged calls.
     pub audit: Addr<AuditMsg>,
+    /// Keeps API keys and reads the books.
+    pub ledger: Addr<LedgerMsg>,
+    /// Knows who shows a key, and holds them to its terms.
+    pub accounts: Accounts,
     /// Answers prompts.
     pub inference: Addr<InferenceMsg>,
     /// Knows other nodes.

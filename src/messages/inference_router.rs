@@ -95,7 +95,7 @@ requests! {
     InferenceMsg {
         /// Judges the prompt, generates, judges the answer and seals it. `request_id` names the request
         /// in logs and in the envelope; asked again with the same one, it makes the same envelope.
-        /// Work that has to wait is taken in turns, one of each `client`. `progress` takes the text
+        /// Work that has to wait is shared fairly, and `client` pays for it. `progress` takes the text
         /// piece by piece; whoever reads it may draw `envelope_id` and so know from the beginning what the
         /// proof will be called. Generating ends a little before the deadline, and the text so far is the
         /// answer.

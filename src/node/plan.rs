@@ -6,7 +6,7 @@ use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
     audit, backend, consensus, envelope, gate_chain, gossip, http, identity, inference_router,
-    models, pattern_memory, preferences,
+    ledger, models, pattern_memory, preferences,
 };
 use crate::config;
 use crate::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
@@ -23,6 +23,7 @@ const NAMES: &[&str] = &[
     identity::NAME,
     gate_chain::NAME,
     envelope::NAME,
+    ledger::NAME,
     INFERENCE,
     backend::edge::NAME,
     inference_router::NAME,

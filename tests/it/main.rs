@@ -19,6 +19,7 @@ mod http;
 mod identity;
 mod keys;
 mod layers;
+mod ledger;
 mod listener;
 mod live;
 mod logs;

@@ -533,3 +533,42 @@ async fn a_member_that_hangs_in_the_middle_of_an_answer_is_given_up_and_a_busy_o
     // It came, and so was found to be a lie.
     assert!(busy["error"].as_str().unwrap().contains("is not believed"), "{busy}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_sign_what_they_had_of_each_other_and_budgets_hold_on_both_sides() {
+    crate::ledger::not_at_midnight().await;
+    let (desktop, laptop) = tokio::join!(machine(60, true), machine(61, false));
+    assert_eq!(laptop.join(&desktop.invite(1).await).await.0, 200);
+    laptop.until("the desktop's model", |peers| peers.iter().any(has_model)).await;
+    let key = crate::ledger::key(&laptop.client, "ann", json!({ "tokens_per_day": 3 })).await;
+    let (ann, body) = (
+        Client::with_token(laptop.node.address(), &key),
+        json!({ "prompt": "Once upon a time", "tier": "pool" }),
+    );
+    let tokens = crate::ledger::tokens(&ann.post("/inference/generate", &body).await.1["envelope"]);
+    assert_eq!(ann.post("/inference/generate", &body).await.0, 429);
+    let given = laptop.shows("/pool/balance", |it| it["members"][0]["gave"] == tokens).await;
+    let taken = desktop.shows("/pool/balance", |it| it["members"][0]["took"] == tokens).await;
+    assert_eq!(given["members"][0]["receipts"], taken["members"][0]["receipts"]);
+    assert_eq!(taken["members"][0]["unsigned"], 0);
+    assert!(desktop.bizra(0, &["pool", "levies"]).await.contains(&format!("-{tokens}")));
+
+    desktop
+        .bizra(
+            0,
+            &[
+                "keys",
+                "create",
+                "laptop",
+                "--member",
+                &laptop.node_id().await,
+                "--tokens-per-day",
+                "3",
+            ],
+        )
+        .await;
+    // A new identity is no new account.
+    assert_eq!(laptop.client.post("/identity/generate", &json!({})).await.0, 200);
+    let (status, refused) = laptop.ask(body).await;
+    assert!(status == 503 && refused.to_string().contains("has spent"), "{refused}");
+}

@@ -105,7 +105,8 @@ impl Desk {
     }
 
     async fn create(&self, draft: &EnvelopeDraft) -> Result<SealedEnvelope, SealError> {
-        self.say(|reply| EnvelopeMsg::Create { draft: Box::new(draft.clone()), reply }).await
+        self.say(|reply| EnvelopeMsg::Create { draft: Box::new(draft.clone()), bill: None, reply })
+            .await
     }
 
     async fn verify(&self, json: &Value) -> VerifyReport {

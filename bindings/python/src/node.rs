@@ -20,6 +20,7 @@ use self::folder::Folder;
 use self::gates::GatesPort;
 use self::identity::IdentityPort;
 use self::inference::{InferencePort, StreamPort};
+use self::keys::KeysPort;
 use self::loops::Loops;
 use self::patterns::PatternsPort;
 use self::preferences::PreferencesPort;
@@ -36,6 +37,7 @@ mod gates;
 mod identity;
 mod inference;
 mod input;
+mod keys;
 mod lanes;
 mod loops;
 mod patterns;
@@ -53,6 +55,7 @@ pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<InferencePort>()?;
     module.add_class::<StreamPort>()?;
     module.add_class::<FederationPort>()?;
+    module.add_class::<KeysPort>()?;
     module.add_class::<PatternsPort>()?;
     module.add_class::<PreferencesPort>()?;
     module.add_function(wrap_pyfunction!(start_node, module)?)?;
@@ -93,12 +96,17 @@ impl NodePort {
 
     #[getter]
     fn inference(&self) -> InferencePort {
-        InferencePort(self.0.clone())
+        InferencePort(self.0.clone(), inference::here())
     }
 
     #[getter]
     fn federation(&self) -> FederationPort {
         FederationPort(self.0.clone())
+    }
+
+    #[getter]
+    fn keys(&self) -> KeysPort {
+        KeysPort(self.0.clone())
     }
 
     #[getter]

@@ -53,6 +53,13 @@ pub struct Validator {
     pub name: String,
 }
 
+/// Its name and the beginning of its node id: machines often share a name.
+impl std::fmt::Display for Validator {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} ({:.8})", self.name, self.identity.to_hex())
+    }
+}
+
 /// Why a block or a transaction is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChainError {

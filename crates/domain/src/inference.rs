@@ -5,6 +5,7 @@ pub mod affinity;
 pub mod breaker;
 pub mod conversation;
 pub mod estimate;
+pub mod fairness;
 pub mod first_tokens;
 pub mod fit;
 pub mod image;

@@ -22,6 +22,7 @@ pub mod identity;
 pub mod ihsan;
 pub mod inference;
 pub mod json;
+pub mod ledger;
 pub mod model_store;
 pub mod name;
 pub mod passphrase;

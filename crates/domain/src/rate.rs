@@ -12,6 +12,10 @@ pub enum ClientAddr {
     V4(u32),
     /// The first 64 bits of an IPv6 address.
     V6(u64),
+    /// Whoever shows an API key, from anywhere: the first half of its digest.
+    Key([u8; 16]),
+    /// Another member of the federation, by the key of its transport.
+    Member(crate::id::NodeId),
 }
 
 impl From<IpAddr> for ClientAddr {

@@ -33,6 +33,9 @@ const ROUND: Duration = Duration::from_secs(1);
 /// A member that does not answer is asked less and less often, at least once in this time.
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
+/// Rounds from one receipt to the next, each of which both sides write to their disks.
+const RECEIPT_ROUNDS: u64 = 5;
+
 /// Members through which this node can be reached if not directly.
 const DETOURS_MAX: usize = 2;
 
@@ -219,7 +222,18 @@ impl Federation {
             }
         }
         match answer {
-            Ok(Answer::State(state)) => self.note(&network, &card, state, began.elapsed()).await,
+            Ok(Answer::State(state)) => {
+                self.note(&network, &card, state, began.elapsed()).await;
+                if self.round.load(Ordering::Relaxed).is_multiple_of(RECEIPT_ROUNDS) {
+                    self.acknowledge(&network, &card).await;
+                }
+            }
+            Ok(Answer::Countersigned { .. }) => self.miss(
+                &network,
+                &card,
+                PeerTrouble::Other,
+                "it answers something else".to_owned(),
+            ),
             Ok(Answer::Done { members }) => {
                 self.merge(&network, members).await;
                 // Whoever took this node in again tells it.
@@ -409,6 +423,10 @@ impl Federation {
                 return Answer::Done { members: Vec::new() };
             }
             Question::Removed => return refused("it is no member".to_owned()),
+            Question::Acknowledge { receipt } => {
+                let signed = self.countersign(from, *receipt).await;
+                return signed.unwrap_or_else(|| refused("the receipt does not hold".to_owned()));
+            }
             Question::Leave => {
                 let left = self.change(|kept| {
                     let now = clock::shown_ms();

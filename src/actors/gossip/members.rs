@@ -137,6 +137,8 @@ pub(super) struct Federation {
     kept: Mutex<Kept>,
     /// Held by whoever has opened the network for something that is not kept yet.
     opening: Mutex<()>,
+    /// Held while a receipt is countersigned.
+    pub(super) settling: Mutex<()>,
     pub(super) network: watch::Sender<Option<P2pNetwork>>,
     sights: StdMutex<HashMap<String, Sight>>,
     /// What others may use.
@@ -168,6 +170,7 @@ impl Federation {
             actor,
             kept: Mutex::new(kept.clone()),
             opening: Mutex::default(),
+            settling: Mutex::default(),
             network: watch::Sender::new(None),
             sights: StdMutex::default(),
             shared: StdMutex::default(),
@@ -445,7 +448,7 @@ impl Federation {
         let members = match answer.map_err(unavailable)? {
             Answer::Done { members } => members,
             Answer::Refused { reason } => return Err(FederationError::Refused(reason)),
-            Answer::State(_) => return Err(unavailable("the other node answered something else")),
+            _ => return Err(unavailable("the other node answered something else")),
         };
         let own = network.peer_id();
         let changes = self

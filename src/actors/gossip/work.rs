@@ -12,8 +12,11 @@ use crate::actors::gossip::NAME;
 use crate::actors::gossip::members::{EXCHANGE_WAIT, Federation, OWN_WAIT};
 use crate::adapters::p2p::FrameStream;
 use crate::domain::bytes::from_hex;
+use crate::domain::digest::domain_separated_digest;
 use crate::domain::envelope::EnvelopeId;
+use crate::domain::gossip::roster::transport_key;
 use crate::domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
+use crate::domain::id::NodeId;
 use crate::domain::inference::{AnswerPiece, InferenceRequest};
 use crate::domain::rate::ClientAddr;
 use crate::messages::addr::Deadline;
@@ -115,8 +118,10 @@ fn left() -> WorkFailure {
 
 /// Each member counts as one client, beside those of this node.
 pub(super) fn client(peer_id: &str) -> ClientAddr {
-    let digest = crate::domain::digest::domain_separated_digest(peer_id.as_bytes());
-    let mut first = [0; 8];
-    first.copy_from_slice(&digest.as_bytes()[..8]);
-    ClientAddr::V6(u64::from_be_bytes(first))
+    // Only a stranger has another kind of peer id.
+    let key = transport_key(peer_id).map_or_else(
+        || *domain_separated_digest(peer_id.as_bytes()).as_bytes(),
+        |key| *key.as_bytes(),
+    );
+    ClientAddr::Member(NodeId::of_key(&key))
 }

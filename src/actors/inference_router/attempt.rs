@@ -1,6 +1,7 @@
 //! Tries backends in order until one answers: each of a tier once, then some again, then the next
 //! tier. Whether and when is decided in `domain::inference`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -10,12 +11,14 @@ use tracing::{Instrument, debug};
 use crate::actors::inference_router::NAME;
 use crate::actors::inference_router::pool::{BackendPool, CallPermit, NotAdmitted};
 use crate::clock;
+use crate::domain::inference::estimate;
 use crate::domain::inference::route::RouteStep;
 use crate::domain::inference::{
     AnswerPiece, Attempt, BackendError, Generated, InferenceError, InferenceRequest, Tier,
     WaitStage,
 };
-use crate::domain::rate::ClientAddr;
+use crate::domain::ledger::{LOCAL, Usage};
+use crate::messages::accounts::{Bill, TokenHold};
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::inference_router::Progress;
 use crate::trace;
@@ -31,7 +34,9 @@ const PIECES_MAX: usize = 32;
 pub(super) struct Attempts<'r> {
     pool: &'r BackendPool,
     request: &'r InferenceRequest,
-    client: ClientAddr,
+    hold: &'r Arc<TokenHold>,
+    /// Who was asked last, as the ledger names it.
+    machine: String,
     progress: Option<mpsc::Sender<Progress>>,
     /// When generating ends.
     until: Deadline,
@@ -64,7 +69,7 @@ impl<'r> Attempts<'r> {
     pub(super) fn new(
         pool: &'r BackendPool,
         request: &'r InferenceRequest,
-        client: ClientAddr,
+        hold: &'r Arc<TokenHold>,
         progress: Option<mpsc::Sender<Progress>>,
         until: Deadline,
         deadline: Deadline,
@@ -72,7 +77,8 @@ impl<'r> Attempts<'r> {
         Self {
             pool,
             request,
-            client,
+            hold,
+            machine: String::new(),
             progress,
             until,
             deadline,
@@ -93,6 +99,22 @@ impl<'r> Attempts<'r> {
     /// Who answered.
     pub(super) fn answered(&self) -> Option<usize> {
         self.answered
+    }
+
+    /// What the answer costs. Another member's counts are believed up to what was reserved.
+    pub(super) fn bill(&self, generated: &Generated) -> Bill {
+        let (mut input, mut output) = (generated.prompt_tokens, generated.completion_tokens);
+        if self.machine != LOCAL {
+            let reserved = &self.hold.reservation;
+            (input, output) = (input.min(reserved.input_max), output.min(reserved.output_max));
+        }
+        let usage = Usage::of_request(
+            input,
+            generated.cached_tokens.unwrap_or(0),
+            output,
+            generated.duration,
+        );
+        self.hold.bill(&self.machine, &generated.model, usage)
     }
 
     /// Every attempt made, and the time spent in queues.
@@ -183,7 +205,7 @@ impl<'r> Attempts<'r> {
         let admitted = tokio::select! {
             biased;
             () = gone(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            admitted = pool.admit(index, self.client, model, self.until, on_wait) => admitted,
+            admitted = pool.admit(index, self.hold, model, self.until, on_wait) => admitted,
         };
         let slot = match admitted {
             Ok(slot) => slot,
@@ -221,9 +243,30 @@ impl<'r> Attempts<'r> {
             .addr
             .generate(self.deadline, Box::new(request.clone()), sender, until)
             .instrument(span.clone());
+        self.machine = backend.addr.machine();
         let show = async {
+            let (mut model, mut input, mut output) =
+                (request.model.clone().unwrap_or_default(), None, 0);
             while let Some(piece) = pieces.recv().await {
-                self.has_shown |= !matches!(piece, AnswerPiece::Begun { .. });
+                match &piece {
+                    AnswerPiece::Begun { model: name, prompt_tokens } => {
+                        (model, input) = (name.clone(), Some(*prompt_tokens))
+                    }
+                    // Or whoever hangs up before the last token would never pay.
+                    AnswerPiece::Text(text) | AnswerPiece::Thought(text) => {
+                        self.has_shown = true;
+                        output =
+                            (output + estimate::answer_tokens(text, 1)).min(request.max_tokens);
+                        let input = *input.get_or_insert_with(|| estimate::prompt_tokens(request));
+                        self.hold
+                            .bill(
+                                &self.machine,
+                                &model,
+                                Usage::of_request(input, 0, output, began.elapsed()),
+                            )
+                            .owe();
+                    }
+                }
                 if let Some(progress) = &self.progress {
                     // That nobody listens any more is noticed by the caller of this.
                     let _ = progress.send(Progress::Piece(piece)).await;

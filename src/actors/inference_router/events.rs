@@ -68,6 +68,7 @@ fn word(error: &InferenceError) -> &'static str {
     match error {
         InferenceError::Unavailable(_) => "unavailable",
         InferenceError::PoolUnavailable(_) => "pool_unavailable",
+        InferenceError::Denied(_) => "denied",
         InferenceError::Busy { .. } => "busy",
         InferenceError::TooLong { .. } => "too_long",
         InferenceError::Rejected(_) => "rejected",

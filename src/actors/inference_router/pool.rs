@@ -14,12 +14,14 @@ use crate::actors::inference_router::{Backend, NAME, RoutingRules};
 use crate::domain::inference::admission::{self, Admission, QueueTicket};
 use crate::domain::inference::affinity::{Affinity, ConversationKey};
 use crate::domain::inference::breaker::{self, BreakerChange, BreakerStatus, Breakers};
+use crate::domain::inference::fairness::FairShares;
 use crate::domain::inference::first_tokens::FirstTokenTimes;
 use crate::domain::inference::retry::RetryBudget;
 use crate::domain::inference::route::BackendLoad;
 use crate::domain::inference::share::RecentWork;
 use crate::domain::inference::{BackendError, Blame, Generated};
 use crate::domain::rate::ClientAddr;
+use crate::messages::accounts::TokenHold;
 use crate::messages::addr::Deadline;
 use crate::messages::event::{Event, Events, InferenceEvent};
 use crate::messages::inference_router::{BackendInfo, LastError};
@@ -53,6 +55,7 @@ struct PoolState {
     work: RecentWork,
     requests: usize,
     affinity: Affinity,
+    shares: FairShares,
 }
 
 /// The way to one backend.
@@ -108,6 +111,7 @@ impl BackendPool {
             work: RecentWork::new(backends.len()),
             requests: 0,
             affinity: Affinity::default(),
+            shares: FairShares::default(),
         };
         let known = Mutex::new(known);
         let (answers, meter) = (metrics.inference(), metrics.routing());
@@ -182,12 +186,12 @@ impl BackendPool {
     pub(super) async fn admit(
         &self,
         index: usize,
-        client: ClientAddr,
+        hold: &TokenHold,
         model: Option<&str>,
         deadline: Deadline,
         on_wait: impl Fn(usize),
     ) -> Result<CallPermit, NotAdmitted> {
-        let came = Instant::now();
+        let (came, client) = (Instant::now(), hold.client);
         let mut place = self.try_acquire(index, client, model, deadline)?;
         if let Some((ticket, called)) = &mut place.waits {
             let turn = async {
@@ -215,6 +219,7 @@ impl BackendPool {
             }
         }
         let waited = came.elapsed();
+        place.holder = Some((client, hold.reservation.priority, Instant::now()));
         self.meter().waited(self.name(index), waited);
         self.pass(place, model, waited).ok_or(NotAdmitted::Open)
     }
@@ -254,7 +259,14 @@ impl BackendPool {
             }
         };
         self.show(index, &known);
-        Ok(BackendPermit { pool: self.clone(), index, waits, is_in: true, took: None })
+        Ok(BackendPermit {
+            pool: self.clone(),
+            index,
+            waits,
+            is_in: true,
+            took: None,
+            holder: None,
+        })
     }
 
     /// Lets a call pass the breaker, which may have opened meanwhile.
@@ -378,12 +390,20 @@ struct BackendPermit {
     is_in: bool,
     /// How long its answer took, if it was answered.
     took: Option<Duration>,
+    /// Who has it, with which priority, and since when it is inside.
+    holder: Option<(ClientAddr, u8, Instant)>,
 }
 
 impl Drop for BackendPermit {
     fn drop(&mut self) {
         let mut known = self.pool.known();
-        let backend_state = &mut known.backends[self.index];
+        let PoolState { backends, shares, .. } = &mut *known;
+        let backend_state = &mut backends[self.index];
+        if let Some((client, priority, since)) = self.holder {
+            let weight =
+                self.pool.backends()[self.index].parallel.max(1) as f64 * f64::from(priority);
+            shares.note(client, self.index, since.elapsed().as_secs_f64() / weight);
+        }
         let is_inside = match &mut self.waits {
             None => self.is_in,
             Some((ticket, called)) => match backend_state.waiters.remove(ticket) {
@@ -397,7 +417,7 @@ impl Drop for BackendPermit {
         };
         if is_inside {
             let mut took = self.took;
-            while let Some(next) = backend_state.admission.leave(took.take()) {
+            while let Some(next) = backend_state.admission.leave(took.take(), shares) {
                 let waiter = backend_state.waiters.remove(&next);
                 if waiter.is_some_and(|waiter| waiter.send(Called::In).is_ok()) {
                     break;

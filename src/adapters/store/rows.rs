@@ -15,15 +15,24 @@ pub enum RowTable {
     Chain,
     /// Decided blocks.
     Blocks,
+    /// API keys by their names.
+    Keys,
+    /// Postings and receipts.
+    Ledger,
+    /// What the hunter has found, and what is silenced.
+    Findings,
 }
 
 impl RowTable {
-    const BACKED_UP: &[Self] = &[Self::Blocks];
+    const BACKED_UP: &[Self] = &[Self::Blocks, Self::Keys, Self::Ledger, Self::Findings];
 
-    fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
+    pub(super) fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
         TableDefinition::new(match self {
             Self::Chain => "chain",
             Self::Blocks => "blocks",
+            Self::Keys => "keys",
+            Self::Ledger => "ledger",
+            Self::Findings => "findings",
         })
     }
 }
@@ -87,7 +96,7 @@ fn end_of(prefix: &str) -> String {
     format!("{prefix}{}", char::MAX)
 }
 
-fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, redb::Error> {
+pub(super) fn parse<T: DeserializeOwned>(key: &str, json: &[u8]) -> Result<T, redb::Error> {
     serde_json::from_slice(json)
         .map_err(|error| redb::Error::Corrupted(format!("row {key}: {error}")))
 }

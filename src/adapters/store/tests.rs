@@ -30,7 +30,7 @@ async fn what_is_acknowledged_survives_a_power_cut() {
     let store = disk.open();
     for id in 0..20 {
         let appended =
-            store.append_envelope(head(EnvelopeId([id; 16])), ENTRY, vec![id; 100]).await;
+            store.append_envelope(head(EnvelopeId([id; 16])), ENTRY, vec![id; 100], None).await;
         assert_eq!(appended, Ok(Appended::New));
         assert_eq!(
             store.record_nonce(nonce(id), [7; 32], 1000, i64::MIN).await,
@@ -51,14 +51,15 @@ async fn what_is_acknowledged_survives_a_power_cut() {
 async fn after_a_write_error_the_store_reads_and_writes_again_when_the_disk_does() {
     let disk = Disk::default();
     let store = disk.open();
-    store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await.unwrap();
+    store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
     disk.fail_after(0);
     let error = store.record_nonce(nonce(1), [7; 32], 1000, 0).await.unwrap_err();
     assert!(
         matches!(&error, StoreError::ReadOnly(reason) if reason.contains("no space")),
         "{error}"
     );
-    let again = store.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec()).await;
+    let again =
+        store.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec(), None).await;
     assert_eq!(again, Err(error.clone()));
     assert_eq!(store.refusal().as_deref(), Some(&error));
     assert_eq!(store.find_envelope(ID), Ok(Some(b"one".to_vec())));
@@ -69,7 +70,8 @@ async fn after_a_write_error_the_store_reads_and_writes_again_when_the_disk_does
     }
     // What was not acknowledged is not there, and what was is.
     assert_eq!(store.record_nonce(nonce(1), [7; 32], 1000, 0).await, Ok(NonceRecorded::New));
-    let again = store.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec()).await;
+    let again =
+        store.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec(), None).await;
     assert_eq!(again, Ok(Appended::New));
     let after = disk.after_power_cut().open();
     assert_eq!(after.record_nonce(nonce(1), [7; 32], 1000, 0).await, Ok(NonceRecorded::Seen));
@@ -80,8 +82,11 @@ async fn after_a_write_error_the_store_reads_and_writes_again_when_the_disk_does
 #[tokio::test]
 async fn an_id_is_logged_once() {
     let store = Disk::default().open();
-    assert_eq!(store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await, Ok(Appended::New));
-    let again = store.append_envelope(head(ID), ENTRY, b"two".to_vec()).await;
+    assert_eq!(
+        store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await,
+        Ok(Appended::New)
+    );
+    let again = store.append_envelope(head(ID), ENTRY, b"two".to_vec(), None).await;
     assert_eq!(again, Ok(Appended::Existing(Some(b"one".to_vec()))));
     assert_eq!(store.find_envelope(ID), Ok(Some(b"one".to_vec())));
     assert_eq!(store.find_envelope(EnvelopeId([2; 16])), Ok(None));
@@ -113,7 +118,10 @@ async fn many_at_once_share_transactions_and_each_is_answered() {
                 // Every id twice.
                 let mut id = [0; 16];
                 id[..4].copy_from_slice(&(number / 2).to_le_bytes());
-                store.append_envelope(head(EnvelopeId(id)), ENTRY, b"x".to_vec()).await.unwrap()
+                store
+                    .append_envelope(head(EnvelopeId(id)), ENTRY, b"x".to_vec(), None)
+                    .await
+                    .unwrap()
             })
         })
         .collect();
@@ -130,7 +138,7 @@ async fn closing_writes_what_waits() {
     let store = Arc::new(Store::open(dir.path(), 0).unwrap());
     let waiting = tokio::spawn({
         let store = Arc::clone(&store);
-        async move { store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await }
+        async move { store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await }
     });
     tokio::task::yield_now().await;
     store.flush().await.unwrap();
@@ -148,7 +156,7 @@ async fn closing_writes_what_waits() {
 async fn closing_leaves_the_file_to_another_whoever_holds_or_reads_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Store::open(dir.path(), 0).unwrap());
-    store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await.unwrap();
+    store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
     let (closed, reading) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
     let reader = std::thread::spawn({
         let store = Arc::clone(&store);
@@ -164,7 +172,7 @@ async fn closing_leaves_the_file_to_another_whoever_holds_or_reads_the_store() {
     assert!(matches!(Store::open(dir.path(), 0), Err(StoreError::Open { .. })));
     store.close();
     let again = Store::open(dir.path(), 0).unwrap();
-    again.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec()).await.unwrap();
+    again.append_envelope(head(EnvelopeId([2; 16])), ENTRY, b"two".to_vec(), None).await.unwrap();
     closed.0.send(()).unwrap();
     assert_eq!(reader.join().unwrap(), Err(StoreError::Closed));
     assert_eq!(store.find_envelope(ID), Err(StoreError::Closed));
@@ -190,11 +198,14 @@ async fn what_is_acknowledged_survives_writes_that_were_torn() {
     let store = disk.open();
     let mut cuts = 0;
     for id in 0..12 {
-        store.append_envelope(head(EnvelopeId([id; 16])), ENTRY, vec![id; 3000]).await.unwrap();
+        store
+            .append_envelope(head(EnvelopeId([id; 16])), ENTRY, vec![id; 3000], None)
+            .await
+            .unwrap();
         store.record_nonce(nonce(id), [7; 32], 1000, i64::MIN).await.unwrap();
         let next = EnvelopeId([100 + id; 16]);
         disk.record_cuts(true);
-        store.append_envelope(head(next), ENTRY, vec![id; 3000]).await.unwrap();
+        store.append_envelope(head(next), ENTRY, vec![id; 3000], None).await.unwrap();
         disk.record_cuts(false);
         // Cut off in the middle of the third operation, with any part of its sectors on disk.
         for cut in disk.take_cuts() {
@@ -218,11 +229,11 @@ async fn wherever_a_write_fails_nothing_that_was_acknowledged_is_lost() {
     for failing in 0..200 {
         let disk = Disk::default();
         let store = disk.open();
-        store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await.unwrap();
+        store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
         disk.fail_after(failing);
         let second = store.record_nonce(nonce(1), [7; 32], 1000, i64::MIN).await;
         let third =
-            store.append_envelope(head(EnvelopeId([3; 16])), ENTRY, b"three".to_vec()).await;
+            store.append_envelope(head(EnvelopeId([3; 16])), ENTRY, b"three".to_vec(), None).await;
         if third.is_ok() {
             assert!(failing > 5, "{failing} writes were enough for two transactions");
             return;
@@ -279,7 +290,7 @@ async fn a_damaged_page_is_an_error_that_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.redb");
     let store = Store::open(dir.path(), 0).unwrap();
-    store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await.unwrap();
+    store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
     drop(store);
     let whole = std::fs::read(&path).unwrap();
     let mut refused = 0;
@@ -301,14 +312,15 @@ async fn nothing_is_acknowledged_when_the_file_was_removed_or_written_by_others(
     let dir = tempfile::tempdir().unwrap();
     let (path, away) = (dir.path().join(FILE), dir.path().join("away"));
     let store = Store::open(dir.path(), 0).unwrap();
-    store.append_envelope(head(ID), ENTRY, b"one".to_vec()).await.unwrap();
+    store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
     fs::rename(&path, &away).unwrap();
     let two = EnvelopeId([2; 16]);
     for place_is_taken in [false, true] {
         if place_is_taken {
             fs::write(&path, "another").unwrap();
         }
-        let refused = store.append_envelope(head(two), ENTRY, b"two".to_vec()).await.unwrap_err();
+        let refused =
+            store.append_envelope(head(two), ENTRY, b"two".to_vec(), None).await.unwrap_err();
         assert!(refused.to_string().contains("moved or removed"), "{refused}");
         assert_eq!(store.refusal().as_deref(), Some(&refused));
     }
@@ -317,7 +329,10 @@ async fn nothing_is_acknowledged_when_the_file_was_removed_or_written_by_others(
     while store.refusal().is_some() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    assert_eq!(store.append_envelope(head(two), ENTRY, b"two".to_vec()).await, Ok(Appended::New));
+    assert_eq!(
+        store.append_envelope(head(two), ENTRY, b"two".to_vec(), None).await,
+        Ok(Appended::New)
+    );
     let other = tempfile::tempdir().unwrap();
     drop(Store::open(other.path(), 0).unwrap());
     fs::copy(other.path().join(FILE), &path).unwrap();
@@ -325,6 +340,6 @@ async fn nothing_is_acknowledged_when_the_file_was_removed_or_written_by_others(
     while store.refusal().is_none() {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
     }
-    let refused = store.append_envelope(head(two), ENTRY, b"two".to_vec()).await.unwrap_err();
+    let refused = store.append_envelope(head(two), ENTRY, b"two".to_vec(), None).await.unwrap_err();
     assert!(refused.to_string().contains("another program"), "{refused}");
 }

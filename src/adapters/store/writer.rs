@@ -18,10 +18,11 @@ use super::proposals::{Placed, ProposalRow, Proposals};
 use super::replay::ReplayTables;
 use super::reputations::{self, Punishment};
 use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, HEADER_BYTES, Medium, NonceRecorded, Shared};
-use super::{RowBatch, StoreError, about, durable, federation, log};
+use super::{RowBatch, StoreError, about, durable, federation, ledger, log};
 use crate::domain::envelope::{EnvelopeHead, LogClock, LogRetention};
 use crate::domain::federation::ProposalBounds;
 use crate::domain::id::NodeId;
+use crate::domain::ledger::Posting;
 use crate::domain::preference::{Selection, Subject};
 use crate::domain::replay::Nonce;
 use crate::domain::tlog::Hash;
@@ -44,7 +45,9 @@ pub(super) enum Op {
         head: EnvelopeHead,
         entry: Hash,
         json: Vec<u8>,
+        debit: Option<Box<Posting>>,
     },
+    Charge(Posting),
     Record {
         nonce: Nonce,
         content_hash: [u8; 32],
@@ -349,6 +352,7 @@ fn size(op: &Op) -> usize {
         Op::Federation(state) => state.len(),
         Op::Rows(batch) => batch.bytes(),
         Op::Record { .. }
+        | Op::Charge(_)
         | Op::Punish(_)
         | Op::Forgive(_)
         | Op::MendPatterns
@@ -373,12 +377,18 @@ fn write<'a>(
         // Opening a table costs as much as writing a row.
         let (mut log, mut window, mut proposals) = (None, None, None);
         let (mut patterns, mut preferences) = (None, None);
-        let mut closed = None;
+        let (mut closed, mut debits) = (None, Vec::new());
         for op in ops {
             outcomes.push(match op {
-                Op::Append { head, entry, json } => {
+                Op::Charge(debit) => {
+                    debits.push(debit);
+                    WriteOutcome::Flushed
+                }
+                Op::Append { head, entry, json, debit } => {
                     let log = or_open(&mut log, || LogTables::open(&write))?;
-                    WriteOutcome::Appended(log.append(head, entry, json, now_ms)?)
+                    let appended = log.append(head, entry, json, now_ms)?;
+                    debits.extend(debit.as_deref().filter(|_| appended == Appended::New));
+                    WriteOutcome::Appended(appended)
                 }
                 Op::Record { nonce, content_hash, expires_ms, closed_until_ms } => {
                     closed = closed.max(Some(*closed_until_ms));
@@ -441,6 +451,7 @@ fn write<'a>(
                 Op::Flush => WriteOutcome::Flushed,
             });
         }
+        ledger::post(&write, &debits)?;
         if let (Some(closed), Some(mut window)) = (closed, window) {
             window.close(closed)?;
         }

@@ -15,7 +15,9 @@ use tokio::time::timeout_at;
 use utoipa::ToSchema;
 
 use crate::domain::embedding::{Embed, EmbedError, EmbedderId};
-use crate::http::app::{App, RequestDeadline};
+use crate::domain::ledger::{Demand, LOCAL, Usage};
+use crate::domain::rate::ClientAddr;
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::{ApiError, invalid_at};
 use crate::http::openai::models::AUTO;
@@ -145,11 +147,12 @@ impl From<&EmbedderId> for OpenAiEmbedder {
 pub(in crate::http) async fn create(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
     Body(request): Body<EmbeddingsRequest>,
 ) -> Result<Json<OpenAiEmbeddings>, ApiError> {
     let id = app.embedder.id();
     let is_base64 = request.check(id)?;
-    let (vectors, tokens) = embed(&app, deadline, texts(request.input)?).await?;
+    let (vectors, tokens) = embed(&app, client, deadline, texts(request.input)?).await?;
     let vector = |(index, numbers): (usize, Vec<f32>)| OpenAiEmbedding {
         object: "embedding",
         index,
@@ -170,12 +173,21 @@ pub(in crate::http) async fn create(
 /// 400 for a text that is empty or too long, and when there is no time left.
 pub(in crate::http) async fn embed(
     app: &App,
+    client: ClientAddr,
     deadline: Deadline,
     texts: Vec<String>,
 ) -> Result<(Vec<Vec<f32>>, usize), ApiError> {
     let embedder = Arc::clone(&app.embedder);
     let began = Instant::now();
     let bytes: usize = texts.iter().map(String::len).sum();
+    let (model, tokens) = (&app.embedder.id().name, bytes.div_ceil(TOKEN_BYTES));
+    let reserve = || {
+        app.handles
+            .accounts
+            .reserve(client, Demand { model: Some(model), input_max: tokens, output_max: 0 })
+    };
+    // Vectors have no envelope to be booked with, and only a budget is worth a flush of their own.
+    let hold = matches!(client, ClientAddr::Key(_)).then(reserve).transpose()?;
     let place = timeout_at(deadline.instant(), app.embedding_place()).await;
     // Held until the work has ended, also when its caller has left before.
     let place = place.map_err(|_| ApiError::timeout())?;
@@ -189,7 +201,11 @@ pub(in crate::http) async fn embed(
     let done = done.map_err(|error| ApiError::internal(format!("embedding: {error}")))?;
     let vectors = done?;
     app.metrics.embeddings_made(began.elapsed());
-    Ok((vectors, bytes.div_ceil(TOKEN_BYTES)))
+    if let Some(hold) = hold {
+        let bill = hold.bill(LOCAL, model, Usage::of_request(tokens, 0, 0, began.elapsed()));
+        app.handles.ledger.pay(deadline, bill).await??;
+    }
+    Ok((vectors, tokens))
 }
 
 /// Says so when it is dropped, which is when nobody waits any more.

@@ -14,7 +14,7 @@ use crate::domain::embedding::EmbedderId;
 use crate::domain::envelope::timestamp_text;
 use crate::domain::inference::ModelInfo;
 use crate::domain::inference::route::{find_model, is_same_model};
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::inference;
 use crate::http::openai::embeddings::OpenAiEmbedder;
@@ -111,10 +111,12 @@ impl From<ModelInfo> for OpenAiModel {
 /// Lists the models for OpenAI's and Anthropic's clients.
 #[utoipa::path(get, path = "/v1/models", responses((status = 200, body = OpenAiModels)))]
 pub(in crate::http) async fn list(
+    RequestClient(client): RequestClient,
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OpenAiModels>, ApiError> {
-    let models = seen(&app, deadline).await?;
+    let mut models = seen(&app, deadline).await?;
+    models.retain(|model| app.handles.accounts.allows(client, &model.name));
     Ok(Json(OpenAiModels { object: "list", data: listing(&app, models), has_more: false }))
 }
 

@@ -8,9 +8,10 @@ import { Models } from "./models.js";
 import { ProofDialog } from "./proof.js";
 import { Record } from "./record.js";
 import { Talk } from "./talk.js";
+import { Usage } from "./usage.js";
 import { Dot } from "./words.js";
 
-const VIEWS = { talk: Talk, actors: Actors, models: Models, machines: Machines, record: Record, health: Health };
+const VIEWS = { talk: Talk, actors: Actors, models: Models, machines: Machines, usage: Usage, record: Record, health: Health };
 
 const viewOf = () => (location.hash.slice(1) in VIEWS ? location.hash.slice(1) : "talk");
 

@@ -13,10 +13,11 @@ use crate::http::ws::method::Operation;
 
 /// What of the request that opened the socket decides over what its client may do. Each call is
 /// checked by it anew.
-const KEPT: [HeaderName; 7] = [
+const KEPT: [HeaderName; 8] = [
     HOST,
     ORIGIN,
     AUTHORIZATION,
+    HeaderName::from_static("x-api-key"),
     FORWARDED,
     VIA,
     HeaderName::from_static("x-forwarded-for"),

@@ -9,6 +9,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::clock;
 use crate::http::app::App;
+use crate::http::auth::not_for_keys;
 use crate::http::error::ApiError;
 use crate::http::server::UpgradedConnection;
 use crate::http::ws::frame::{Ask, ClientFrame, FrameId, answer, error};
@@ -32,6 +33,8 @@ pub(super) struct SocketSession {
     works: Works,
     followed: Vec<Followed>,
     kept: UpgradedConnection,
+    /// Whether the client came with an API key. Events tell of other callers, so it gets none.
+    has_key: bool,
     /// Whether the node goes down: what is in flight may end, and nothing more begins.
     is_draining: bool,
     /// When the client was last heard of.
@@ -41,10 +44,16 @@ pub(super) struct SocketSession {
 }
 
 impl SocketSession {
-    pub(super) fn new(app: App, wire: SocketWire, works: Works, kept: UpgradedConnection) -> Self {
+    pub(super) fn new(
+        app: App,
+        wire: SocketWire,
+        works: Works,
+        kept: UpgradedConnection,
+        has_key: bool,
+    ) -> Self {
         let (heard, pinged) = (Instant::now(), Instant::now());
         let (followed, is_draining) = (Vec::new(), false);
-        Self { app, wire, works, followed, kept, is_draining, heard, pinged }
+        Self { app, wire, works, followed, kept, has_key, is_draining, heard, pinged }
     }
 
     /// Serves the socket until it ends, and says why it did.
@@ -215,6 +224,9 @@ impl SocketSession {
         if self.followed.len() >= max {
             let error = format!("this socket follows {max} topics, as many as one may");
             return Err(ApiError::invalid("TOO_MANY_SUBSCRIPTIONS", error));
+        }
+        if self.has_key {
+            return Err(not_for_keys());
         }
         let Some(events) = self.app.handles.events.follow(topic) else {
             let error = "nothing in this node publishes events of this topic";

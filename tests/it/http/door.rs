@@ -98,6 +98,8 @@ pub(crate) fn handles(metrics: &Metrics) -> Handles {
         identity: nobody("identity", metrics),
         gate_chain: nobody("gate-chain", metrics),
         envelope: nobody("envelope", metrics),
+        ledger: nobody("ledger", metrics),
+        accounts: Default::default(),
         audit: scribe(),
         inference: nobody("inference-router", metrics),
         gossip: nobody("gossip", metrics),

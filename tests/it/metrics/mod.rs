@@ -154,6 +154,8 @@ async fn by_requests(moves: &mut Moves<'_>) {
 
     let answer = house.generate(json!({ "prompt": "Once upon a time", "max_tokens": 4 }));
     let generated = [
+        "bizra_ledger_requests_total{account=\"owner\",outcome=\"answered\"}",
+        "bizra_ledger_tokens_total{account=\"owner\"}",
         "bizra_inference_requests_total{outcome=\"ok\"}",
         "bizra_inference_attempts_total{backend=\"edge\",outcome=\"ok\"}",
         "bizra_inference_time_to_first_token_seconds_count{backend=\"edge\"}",

@@ -20,6 +20,7 @@ VIEWS = {
     "actors": "gate-chain",
     "models": "bizra-demo",
     "machines": "This machine",
+    "usage": "with a budget",
     "record": "Record",
     "health": "Version",
 }

@@ -142,7 +142,7 @@ impl Actor for Notary {
         (): &mut (),
     ) -> Result<(), Failure> {
         let (draft, reply) = match message {
-            EnvelopeMsg::Create { draft, reply } => (draft, reply),
+            EnvelopeMsg::Create { draft, reply, .. } => (draft, reply),
             other => panic!("{other:?}"),
         };
         let json = json!({ "payload": draft.payload, "gates": draft.gates });

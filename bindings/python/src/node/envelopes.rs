@@ -60,7 +60,7 @@ impl EnvelopesPort {
                 gates: None,
                 payload,
             };
-            Ok(Plain(PCIEnvelope::made(&addr.create(until, Box::new(draft)).await??)))
+            Ok(Plain(PCIEnvelope::made(&addr.create(until, Box::new(draft), None).await??)))
         })?)
     }
 

@@ -7,8 +7,10 @@ use bizra_omega::domain::federation::ProposalError;
 use bizra_omega::domain::identity::IdentityError;
 use bizra_omega::domain::inference::InferenceError;
 use bizra_omega::domain::inference::request::RequestError;
+use bizra_omega::domain::ledger::Denial;
 use bizra_omega::messages::addr::CallError;
 use bizra_omega::messages::consensus::ConsensusError;
+use bizra_omega::messages::ledger::LedgerError;
 use bizra_omega::messages::supervisor::InjectFaultError;
 use bizra_omega::node::StartError;
 use serde_json::json;
@@ -111,6 +113,7 @@ impl From<InferenceError> for Error {
             InferenceError::PoolUnavailable(_) => {
                 Error::unavailable(message).code("POOL_UNAVAILABLE")
             }
+            InferenceError::Denied(denial) => denial.into(),
             InferenceError::Busy { wait } => Error::unavailable(message)
                 .code("INFERENCE_BUSY")
                 .details(json!({ "retry_after_seconds": wait.as_secs_f64() })),
@@ -176,5 +179,28 @@ impl From<StartError> for Error {
             _ => "START_FAILED",
         };
         Error::unavailable(message).code(code)
+    }
+}
+
+impl From<Denial> for Error {
+    fn from(denial: Denial) -> Self {
+        let (code, message) = (denial.code(), denial.to_string());
+        match denial {
+            Denial::Key | Denial::Model(_) => Self::new(Family::Forbidden, message),
+            Denial::Reserved => Self::unavailable(message),
+            Denial::Rate(wait) | Denial::Spent { wait, .. } => Self::unavailable(message)
+                .details(json!({ "retry_after_seconds": wait.as_secs_f64() })),
+        }
+        .code(code)
+    }
+}
+
+impl From<LedgerError> for Error {
+    fn from(error: LedgerError) -> Self {
+        match error {
+            LedgerError::Key(_) => Self::invalid(error.to_string()),
+            LedgerError::Unavailable(_) => Self::unavailable(error.to_string()),
+        }
+        .code(error.code())
     }
 }

@@ -27,7 +27,7 @@ const PIECES_MAX: usize = 64;
 
 /// The way to the inference router. Internal to this package: `bizra.Node.inference` wraps it.
 #[pyclass(frozen, module = "bizra._native")]
-pub(crate) struct InferencePort(pub(super) Running);
+pub(crate) struct InferencePort(pub(super) Running, pub(super) ClientAddr);
 
 /// A prompt and how to answer it, as a dictionary with all of these keys.
 #[derive(FromPyObject)]
@@ -57,14 +57,20 @@ struct Asked {
 
 #[pymethods]
 impl InferencePort {
+    /// The same way in the name of an API key.
+    fn with_key(&self, secret: &str) -> PyResult<Self> {
+        let holder = self.0.handles.accounts.identify(secret.as_bytes());
+        Ok(Self(self.0.clone(), holder.map_err(Error::from)?))
+    }
+
     /// Answers a prompt.
     fn generate(&self, prompt: Prompt<'_>, timeout: Option<f64>) -> PyResult<Call> {
         let until = deadline(timeout, self.0.facts.prompt)?;
         let Asked { request_id, request } = self.asked(prompt)?;
-        let addr = self.0.handles.inference.clone();
+        let (addr, client) = (self.0.handles.inference.clone(), self.1);
         Ok(self.0.begin(&self.0.lanes.prompts, until, async move {
             Ok(Json(to_value(
-                &*addr.generate(until, request_id, here(), request, None, None).await??,
+                &*addr.generate(until, request_id, client, request, None, None).await??,
             )))
         })?)
     }
@@ -76,12 +82,13 @@ impl InferencePort {
         let (addr, lane) = (self.0.handles.inference.clone(), Arc::clone(&self.0.lanes.prompts));
         let (sender, pieces) = mpsc::channel(PIECES_MAX);
         let (end, ended) = oneshot::channel();
+        let client = self.1;
         let generate = async move {
             let place = tokio::time::timeout_at(until.instant(), lane.acquire()).await;
             let _place = place.map_err(|_| late("no place for the call became free in time"))?;
             Ok(to_value(
                 &*addr
-                    .generate(until, request_id, here(), request, Some(sender.clone()), None)
+                    .generate(until, request_id, client, request, Some(sender.clone()), None)
                     .await??,
             ))
         };
@@ -152,7 +159,7 @@ impl InferencePort {
 }
 
 /// Whose turn it is among those who wait for a model: a program is one client.
-fn here() -> ClientAddr {
+pub(super) fn here() -> ClientAddr {
     IpAddr::V4(Ipv4Addr::LOCALHOST).into()
 }
 

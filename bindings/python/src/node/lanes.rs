@@ -21,6 +21,7 @@ pub(super) struct Lanes {
     pub(super) router: Arc<Semaphore>,
     /// Prompts.
     pub(super) prompts: Arc<Semaphore>,
+    pub(super) ledger: Arc<Semaphore>,
     pub(super) gossip: Arc<Semaphore>,
     pub(super) consensus: Arc<Semaphore>,
     pub(super) preferences: Arc<Semaphore>,
@@ -40,6 +41,7 @@ impl Lanes {
             envelopes: half(&handles.envelope),
             router: half(&handles.inference),
             prompts: Arc::new(Semaphore::new(places)),
+            ledger: half(&handles.ledger),
             gossip: half(&handles.gossip),
             consensus: half(&handles.consensus),
             preferences: half(&handles.preferences),

@@ -8,8 +8,10 @@ use serde_json::Value;
 
 use crate::digest::Digest;
 use crate::gossip::roster::{Member, MemberCard};
+use crate::identity::Signature;
 use crate::inference::request::RawRequest;
 use crate::inference::{ABILITIES, BackendError, InferenceError, ModelInfo, WaitStage};
+use crate::ledger::UsageReceipt;
 
 /// Name of the protocol by which nodes join and keep each other up to date: one question, one answer.
 pub const MEMBERSHIP: &str = "/bizra/membership/1";
@@ -74,6 +76,11 @@ pub enum Question {
     Leave,
     /// To take note that it no longer belongs to the federation.
     Removed,
+    /// To sign as well what it has done for the asker.
+    Acknowledge {
+        /// Signed by the asker.
+        receipt: Box<UsageReceipt>,
+    },
 }
 
 /// What it is answered.
@@ -88,6 +95,11 @@ pub enum Answer {
     },
     /// How the node is.
     State(PeerState),
+    /// It has signed the receipt too, and keeps it.
+    Countersigned {
+        /// Of the provider.
+        signature: Signature,
+    },
     /// The node does not answer this.
     Refused {
         /// Why.
@@ -212,6 +224,7 @@ impl From<InferenceError> for WorkFailure {
             InferenceError::Unavailable(_)
             | InferenceError::PoolUnavailable(_)
             | InferenceError::UnknownModel { .. }
+            | InferenceError::Denied(_)
             | InferenceError::DiskFull(_) => Self::Unavailable { reason },
             InferenceError::Unable { field, .. } => {
                 Self::Unable { field: field.to_owned(), reason }

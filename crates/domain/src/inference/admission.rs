@@ -1,13 +1,15 @@
 //! Who may ask a backend now, who waits, and who is told at once that waiting is useless.
 //!
-//! A backend works on so many requests at a time. Further ones wait, in turns: one request of each
-//! client, so that a client with many holds up nobody but itself. Who cannot be served before its
+//! A backend works on so many requests at a time. Further ones wait, and the client with the least
+//! [share](FairShares) goes first; with equal shares, which estimates of the wait assume, they take turns.
+//! A client with many holds up nobody but itself. Who cannot be served before its
 //! deadline, by the time that requests took lately, is shed at once and told how long it would have
 //! been.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::inference::fairness::FairShares;
 use crate::rate::ClientAddr;
 
 /// What one backend takes on.
@@ -91,14 +93,16 @@ impl Admission {
 
     /// A request that had begun has ended. It counts as a measurement if it was answered, after
     /// `took`. Returns whose turn it is now: that request begins.
-    pub fn leave(&mut self, took: Option<Duration>) -> Option<QueueTicket> {
+    pub fn leave(&mut self, took: Option<Duration>, shares: &FairShares) -> Option<QueueTicket> {
         if let Some(took) = took {
             let took_s = took.as_secs_f64();
             let mean = |before: f64| WEIGHT.mul_add(took_s - before, before);
             self.service_s = Some(self.service_s.map_or(took_s, mean));
         }
         self.running = self.running.saturating_sub(1);
-        let (client, mut tickets) = self.turns.pop_front()?;
+        let shares = self.turns.iter().map(|(client, _)| shares.dominant(*client)).enumerate();
+        let (least, _) = shares.min_by(|a, b| a.1.total_cmp(&b.1))?;
+        let (client, mut tickets) = self.turns.remove(least)?;
         let next = tickets.pop_front();
         if !tickets.is_empty() {
             self.turns.push_back((client, tickets));
@@ -231,10 +235,13 @@ mod tests {
         let second = waits(door.enter(client(1), LONG));
         assert_eq!(door.enter(client(1), LONG), AdmissionOutcome::Shed);
         assert_eq!((door.running(), door.waiting(), door.load()), (2, 2, 2.0));
-        assert_eq!(door.leave(None), Some(first));
+        assert_eq!(door.leave(None, &FairShares::default()), Some(first));
         assert!(door.give_up(second));
         assert!(!door.give_up(second) && !door.give_up(first));
-        assert_eq!((door.leave(None), door.leave(None)), (None, None));
+        assert_eq!(
+            (door.leave(None, &FairShares::default()), door.leave(None, &FairShares::default())),
+            (None, None)
+        );
         assert_eq!((door.running(), door.waiting()), (0, 0));
         assert_eq!(door.enter(client(1), LONG), AdmissionOutcome::Begins);
     }
@@ -245,7 +252,8 @@ mod tests {
         assert_eq!(door.enter(client(9), LONG), AdmissionOutcome::Begins);
         let greedy: Vec<_> = (0..50).map(|_| waits(door.enter(client(1), LONG))).collect();
         let modest: Vec<_> = (0..2).map(|_| waits(door.enter(client(2), LONG))).collect();
-        let served: Vec<_> = (0..5).filter_map(|_| door.leave(None)).collect();
+        let served: Vec<_> =
+            (0..5).filter_map(|_| door.leave(None, &FairShares::default())).collect();
         assert_eq!(served, [greedy[0], modest[0], greedy[1], modest[1], greedy[2]]);
     }
 
@@ -283,7 +291,7 @@ mod tests {
         }
         assert_eq!(door.wait(client(1)), None, "nothing was measured yet");
         waits(door.enter(client(1), SECOND));
-        door.leave(Some(4 * SECOND));
+        door.leave(Some(4 * SECOND), &FairShares::default());
         // Two run, none waits: one of two slots is free after two seconds, and then it takes four.
         assert_eq!(door.wait(client(1)), Some(2 * SECOND));
         assert_eq!(door.enter(client(1), 5 * SECOND), AdmissionOutcome::Shed);
@@ -355,7 +363,7 @@ mod tests {
                     },
                     Act::Leave if running > 0 => {
                         running -= 1;
-                        let next = door.leave(None);
+                        let next = door.leave(None, &FairShares::default());
                         prop_assert_eq!(next.is_some(), !queue.is_empty());
                         if let Some(next) = next {
                             running += 1;
@@ -391,12 +399,12 @@ mod tests {
                 door.enter(client(who), LONG);
             }
             for _ in 0..served.min(door.waiting()) {
-                door.leave(None);
+                door.leave(None, &FairShares::default());
             }
             let ahead = door.ahead(client(who));
             let mine = waits(door.enter(client(who), LONG));
             prop_assert_eq!(door.ahead_of(mine), Some(ahead));
-            let found = (0..).find(|_| door.leave(None) == Some(mine));
+            let found = (0..).find(|_| door.leave(None, &FairShares::default()) == Some(mine));
             prop_assert_eq!(found, Some(ahead));
             prop_assert_eq!(door.ahead_of(mine), None);
         }

@@ -190,6 +190,9 @@ impl BackendError {
 /// Why there is no answer to a request.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum InferenceError {
+    /// The terms of the caller's key do not allow it.
+    #[error(transparent)]
+    Denied(#[from] crate::ledger::Denial),
     /// No backend can serve it; says what was tried and what to do.
     #[error("{0}")]
     Unavailable(String),

@@ -61,6 +61,12 @@ fn text_tokens(text: &str) -> usize {
     tokens
 }
 
+/// More tokens than a tokenizer is expected to make of the prompt: one for each byte, beside the usual guess and
+/// room for the template.
+pub fn prompt_tokens_max(request: &InferenceRequest) -> usize {
+    2 * prompt_tokens(request) + request.messages().map(|message| message.text.len()).sum::<usize>()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

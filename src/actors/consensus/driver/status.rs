@@ -12,10 +12,6 @@ use crate::messages::consensus::{ChainStatus, MotionStatus, ValidatorStatus};
 /// A validator that has said nothing for so long counts as away.
 const AWAY_AFTER: Duration = Duration::from_secs(3);
 
-fn named(validator: &Validator) -> String {
-    format!("{} ({:.8})", validator.name, validator.identity.to_hex())
-}
-
 impl Driver {
     pub(super) fn status(&self) -> ChainStatus {
         let mut drafts: Vec<SignedGenesis> = Vec::new();
@@ -54,10 +50,10 @@ impl Driver {
                 evidence: self.kept.evidence.iter().find(|it| it.validator() == *key).cloned(),
             }
         };
-        let name_of = |key| state.validator(key).map(named).unwrap_or_default();
+        let name_of = |key| state.validator(key).map(Validator::to_string).unwrap_or_default();
         let motions = state.motions.iter().map(|OpenMotion { motion, backers }| MotionStatus {
             motion: match motion {
-                Motion::Admit(new) => format!("admit {}", named(new)),
+                Motion::Admit(new) => format!("admit {new}"),
                 Motion::Expel(key) => format!("expel {}", name_of(key)),
                 Motion::Constitution(digest) => format!("constitution {digest}"),
             },

@@ -30,7 +30,7 @@ fn all() -> LogRange {
 
 pub(super) async fn append(store: &Store, sealed: &SealedEnvelope) -> Appended {
     let (head, entry) = (EnvelopeHead::of(sealed).unwrap(), entry_of(&sealed.json).unwrap());
-    store.append_envelope(head, entry, sealed.to_bytes()).await.unwrap()
+    store.append_envelope(head, entry, sealed.to_bytes(), None).await.unwrap()
 }
 
 fn ids(heads: &[EnvelopeHead]) -> Vec<EnvelopeId> {
@@ -248,7 +248,7 @@ async fn near_a_full_disk_envelopes_are_refused_and_nonces_are_still_written() {
     disk.set_free(999);
     let refused = sealed(2, 0);
     let head = EnvelopeHead::of(&refused).unwrap();
-    let full = store.append_envelope(head, [6; 32], refused.to_bytes()).await;
+    let full = store.append_envelope(head, [6; 32], refused.to_bytes(), None).await;
     assert_eq!(full, Err(StoreError::DiskFull { free: 999, free_min: 1000 }));
     assert_eq!(store.record_nonce(nonce(1), [7; 32], 1000, 0).await, Ok(NonceRecorded::New));
     assert_eq!(store.flush().await, Ok(()));

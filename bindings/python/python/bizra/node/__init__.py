@@ -22,6 +22,7 @@ from bizra.node.inference import (
     Recommendation,
     Stream,
 )
+from bizra.node.keys import Keys
 from bizra.node.preferences import Preference, Preferences
 from bizra.node.patterns import Embedder, Learned, Lesson, Pattern, Patterns, SignedFeedback
 
@@ -36,6 +37,7 @@ __all__ = [
     "Identity",
     "IdentityInfo",
     "Inference",
+    "Keys",
     "Learned",
     "Lesson",
     "Model",
@@ -131,6 +133,8 @@ class Node:
     patterns: Patterns
     #: How people like to be answered.
     preferences: Preferences
+    #: API keys with budgets.
+    keys: Keys
 
     def __init__(
         self,
@@ -160,6 +164,7 @@ class Node:
         self.inference = Inference(port.inference)
         self.federation = Federation(port.federation)
         self.patterns = Patterns(port.patterns)
+        self.keys = Keys(port.keys)
         self.preferences = Preferences(port.preferences)
 
     @property

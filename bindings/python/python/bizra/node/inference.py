@@ -215,6 +215,10 @@ class Inference:
     def __init__(self, port: _native.InferencePort) -> None:
         self._port = port
 
+    def with_key(self, secret: str) -> "Inference":
+        """The same in the name of an API key of ``node.keys``: its terms hold, and it pays."""
+        return Inference(self._port.with_key(secret))
+
     def generate(
         self,
         prompt: str,

@@ -1,0 +1,42 @@
+//! API keys with budgets, for programs that serve several people.
+
+use pyo3::prelude::*;
+use serde_json::json;
+
+use super::answers::Json;
+use super::call::Call;
+use super::running::{Running, deadline};
+use crate::error::Error;
+
+/// The way to the ledger. Internal to this package: `bizra.Node.keys` wraps it.
+#[pyclass(frozen, module = "bizra._native")]
+pub(crate) struct KeysPort(pub(super) Running);
+
+#[pymethods]
+impl KeysPort {
+    /// Makes a key with terms in JSON.
+    fn create(&self, name: String, terms: &str) -> PyResult<Call> {
+        let terms = serde_json::from_str(terms);
+        let terms =
+            terms.map_err(|error| Error::invalid(error.to_string()).code("INVALID_KEY_TERMS"))?;
+        let (until, ledger) = (deadline(None, self.0.facts.usual)?, self.0.handles.ledger.clone());
+        let made = async move { Ok(Json(json!(ledger.create_key(until, name, terms).await??))) };
+        Ok(self.0.begin(&self.0.lanes.ledger, until, made)?)
+    }
+
+    /// Lists the keys.
+    fn list(&self) -> PyResult<Call> {
+        let (until, ledger) = (deadline(None, self.0.facts.usual)?, self.0.handles.ledger.clone());
+        Ok(self.0.begin(&self.0.lanes.ledger, until, async move {
+            Ok(Json(json!(ledger.keys(until).await?)))
+        })?)
+    }
+
+    /// Revokes a key.
+    fn revoke(&self, name: String) -> PyResult<Call> {
+        let (until, ledger) = (deadline(None, self.0.facts.usual)?, self.0.handles.ledger.clone());
+        Ok(self.0.begin(&self.0.lanes.ledger, until, async move {
+            Ok(Json(json!(ledger.revoke_key(until, name).await??)))
+        })?)
+    }
+}

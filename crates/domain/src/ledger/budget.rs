@@ -1,0 +1,280 @@
+//! Holds keys to their terms. Tokens are reserved before the work and settled after it. A request is let in while
+//! what is spent and reserved is below the budget, so a budget is overrun by less than one reservation.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use super::{AccessKey, DAY_MS, KEYS_MAX, KeyError, OWNER, Posting, day_of, member_account};
+use crate::digest::{Digest, domain_separated_digest};
+use crate::envelope::timestamp_text;
+use crate::rate::ClientAddr;
+
+const MINUTE_US: i64 = 60_000_000;
+
+/// What a request may come to.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand<'a> {
+    /// The model that it names.
+    pub model: Option<&'a str>,
+    /// Tokens of its prompt, at most.
+    pub input_max: usize,
+    /// Tokens of its answer, at most.
+    pub output_max: usize,
+}
+
+/// Tokens that are set aside for one request, and how it may use them.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Reservation {
+    /// Who pays.
+    pub account: String,
+    /// From the budget of which day.
+    pub day: u32,
+    /// The model to ask.
+    pub model: Option<String>,
+    /// As demanded.
+    pub input_max: usize,
+    /// As demanded, or what is left of the budget.
+    pub output_max: usize,
+    /// Its weight where requests wait.
+    pub priority: u8,
+}
+
+impl Reservation {
+    pub(super) fn tokens(&self) -> u64 {
+        u32::try_from(self.input_max.saturating_add(self.output_max)).unwrap_or(u32::MAX).into()
+    }
+}
+
+/// Why a key gets no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Denial {
+    /// It is none, or none any more.
+    #[error("this key is unknown, revoked or expired; ask the owner of the node for another")]
+    Key,
+    /// It may name only these models.
+    #[error("this key may not use that model, only: {}", .0.join(", "))]
+    Model(Vec<String>),
+    /// It asks too often; it may again after this time.
+    #[error("this key has made its requests for the minute; ask again in {} s", .0.as_secs() + 1)]
+    Rate(Duration),
+    /// Its other requests may take what is left.
+    #[error(
+        "the rest of this key's tokens is reserved for its other requests; ask again when one has ended"
+    )]
+    Reserved,
+    /// Its tokens are spent.
+    #[error("this key has spent its {budget} tokens for today; they are renewed at {renews_at}")]
+    Spent {
+        /// Tokens of a day.
+        budget: u64,
+        /// When it has more (RFC 3339).
+        renews_at: String,
+        /// The time until then.
+        wait: Duration,
+    },
+}
+
+impl Denial {
+    /// The code by which programs tell it from others, the same at every door.
+    pub const fn code(&self) -> &'static str {
+        match self {
+            Self::Key => "UNAUTHORIZED",
+            Self::Model(_) => "MODEL_NOT_ALLOWED",
+            Self::Rate(_) => "KEY_RATE_LIMITED",
+            Self::Reserved => "BUDGET_RESERVED",
+            Self::Spent { .. } => "BUDGET_SPENT",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Spending {
+    spent: u64,
+    reserved: u64,
+    /// When its requests of the minute are all back (ITU-T I.371), in microseconds since the Unix epoch.
+    whole_at_us: i64,
+}
+
+/// The keys, and what each account has spent today.
+#[derive(Debug, Default)]
+pub struct Budgets {
+    /// By their accounts.
+    keys: BTreeMap<String, AccessKey>,
+    /// The accounts of those that open doors.
+    holders: HashMap<ClientAddr, String>,
+    day: u32,
+    today: HashMap<String, Spending>,
+}
+
+fn holder(digest: &Digest) -> ClientAddr {
+    ClientAddr::Key(std::array::from_fn(|at| digest.as_bytes()[at]))
+}
+
+impl Budgets {
+    /// With the keys and the postings of today as they are on disk. Reservations end with the process, as the work does.
+    pub fn new(keys: Vec<AccessKey>, postings: &[Posting], now_ms: i64) -> Self {
+        let mut budgets = Self { day: day_of(now_ms), ..Self::default() };
+        keys.into_iter().for_each(|key| budgets.insert(key));
+        for posting in postings.iter().filter(|it| it.day == day_of(now_ms)) {
+            budgets.today.entry(posting.account.clone()).or_default().spent +=
+                posting.usage.tokens();
+        }
+        budgets
+    }
+
+    /// Every key.
+    pub fn keys(&self) -> impl Iterator<Item = &AccessKey> {
+        self.keys.values()
+    }
+
+    /// The key of this name.
+    ///
+    /// # Errors
+    /// [`KeyError::Unknown`].
+    pub fn key(&self, name: &str) -> Result<&AccessKey, KeyError> {
+        self.keys().find(|key| key.name == name).ok_or(KeyError::Unknown)
+    }
+
+    /// The key that a client showed, unless it was revoked since.
+    pub fn key_of(&self, client: ClientAddr) -> Option<&AccessKey> {
+        self.keys.get(self.holders.get(&client)?)
+    }
+
+    /// Checks a new key, or new terms for one.
+    ///
+    /// # Errors
+    /// [`KeyError`].
+    pub fn check(&self, key: &AccessKey) -> Result<(), KeyError> {
+        key.check()?;
+        let (named, of_account) = (self.key(&key.name).ok(), self.keys.get(&key.account()));
+        match named.into_iter().chain(of_account).find(|other| other.digest != key.digest) {
+            Some(other) => Err(KeyError::Exists(other.name.clone())),
+            None if named.is_none() && self.keys.len() >= KEYS_MAX => Err(KeyError::Full),
+            None if named != of_account => Err(KeyError::Invalid("member", "cannot be changed")),
+            None => Ok(()),
+        }
+    }
+
+    /// Adds or replaces a key that was checked.
+    pub fn insert(&mut self, key: AccessKey) {
+        if key.terms.member.is_none() {
+            self.holders.insert(holder(&key.digest), key.account());
+        }
+        self.keys.insert(key.account(), key);
+    }
+
+    /// Revokes a key. What it has begun goes on, and is charged.
+    pub fn remove(&mut self, key: &AccessKey) {
+        self.holders.remove(&holder(&key.digest));
+        self.keys.remove(&key.account());
+    }
+
+    /// Who shows this secret.
+    ///
+    /// # Errors
+    /// [`Denial::Key`].
+    pub fn identify(&self, secret: &[u8], now_ms: i64) -> Result<ClientAddr, Denial> {
+        let client = holder(&domain_separated_digest(secret));
+        self.key_of(client).filter(|key| !key.is_expired(now_ms)).map(|_| client).ok_or(Denial::Key)
+    }
+
+    /// Tokens that an account has spent today, and has reserved.
+    pub fn spending(&self, account: &str, now_ms: i64) -> (u64, u64) {
+        let today = self.today.get(account).filter(|_| self.day == day_of(now_ms));
+        today.map_or((0, 0), |it| (it.spent, it.reserved))
+    }
+
+    /// Whose account a client spends from; `None` for a key that was revoked.
+    pub fn account_of(&self, client: ClientAddr) -> Option<String> {
+        match client {
+            ClientAddr::Key(_) => self.holders.get(&client).cloned(),
+            ClientAddr::Member(id) => Some(member_account(id)),
+            ClientAddr::V4(_) | ClientAddr::V6(_) => Some(OWNER.to_owned()),
+        }
+    }
+
+    /// Sets tokens aside; [`Budgets::settle`] must follow.
+    ///
+    /// # Errors
+    /// [`Denial`]; nothing is counted then.
+    pub fn reserve(
+        &mut self,
+        client: ClientAddr,
+        demand: Demand<'_>,
+        now_ms: i64,
+    ) -> Result<Reservation, Denial> {
+        let (account, day) = (self.account_of(client).ok_or(Denial::Key)?, day_of(now_ms));
+        if day != self.day {
+            (self.day, self.today) = (day, HashMap::new());
+        }
+        let spending = self.today.entry(account.clone()).or_default();
+        let Demand { model, input_max, output_max } = demand;
+        let model = model.map(str::to_owned);
+        let mut reservation =
+            Reservation { account, day, model, input_max, output_max, priority: 1 };
+        if let Some(key) = self.keys.get(&reservation.account) {
+            hold_to(key, spending, &mut reservation, now_ms)?;
+        }
+        spending.reserved += reservation.tokens();
+        Ok(reservation)
+    }
+
+    /// Ends a reservation, of which so many tokens were used: none if the work failed.
+    pub fn settle(&mut self, reservation: &Reservation, tokens: u64) {
+        if let Some(spending) =
+            self.today.get_mut(&reservation.account).filter(|_| self.day == reservation.day)
+        {
+            spending.reserved = spending.reserved.saturating_sub(reservation.tokens());
+            spending.spent += tokens;
+        }
+    }
+}
+
+/// Narrows a reservation to what the key allows, and counts the request.
+fn hold_to(
+    key: &AccessKey,
+    spending: &mut Spending,
+    reservation: &mut Reservation,
+    now_ms: i64,
+) -> Result<(), Denial> {
+    let terms = &key.terms;
+    match &reservation.model {
+        _ if key.is_expired(now_ms) => return Err(Denial::Key),
+        Some(model) if !key.allows(model) => return Err(Denial::Model(terms.models.clone())),
+        Some(_) => {}
+        None => reservation.model = terms.models.first().cloned(),
+    }
+    let budget = terms.tokens_per_day.unwrap_or(u64::MAX);
+    match budget.saturating_sub(spending.spent) {
+        // No other model stands in for one that writes nothing, such as an embedder.
+        0 if terms.fallback_model.is_some() && reservation.output_max > 0 => {
+            reservation.model.clone_from(&terms.fallback_model)
+        }
+        0 => {
+            let renews_ms = (i64::from(reservation.day) + 1) * DAY_MS;
+            let (renews_at, wait) = (
+                timestamp_text(renews_ms).unwrap_or_default(),
+                Duration::from_millis(renews_ms.abs_diff(now_ms)),
+            );
+            return Err(Denial::Spent { budget, renews_at, wait });
+        }
+        left if left <= spending.reserved => return Err(Denial::Reserved),
+        left => {
+            reservation.output_max =
+                reservation.output_max.min(left.try_into().unwrap_or(usize::MAX))
+        }
+    }
+    if let Some(count) = terms.requests_per_minute {
+        let now_us = now_ms.saturating_mul(1000);
+        let latest_us = now_us.saturating_add(MINUTE_US);
+        // A clock that is put back costs a key one minute's requests at most.
+        spending.whole_at_us = spending.whole_at_us.clamp(now_us, latest_us);
+        let whole_at_us = spending.whole_at_us.saturating_add(MINUTE_US / i64::from(count.max(1)));
+        if whole_at_us > latest_us {
+            return Err(Denial::Rate(Duration::from_micros(whole_at_us.abs_diff(latest_us))));
+        }
+        spending.whole_at_us = whole_at_us;
+    }
+    reservation.priority = terms.priority.unwrap_or(1);
+    Ok(())
+}

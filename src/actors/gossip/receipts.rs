@@ -1,0 +1,56 @@
+//! Members sign what they have had of each other.
+
+use std::sync::Arc;
+
+use crate::actors::gossip::members::{Federation, ask};
+use crate::adapters::p2p::P2pNetwork;
+use crate::adapters::store::Store;
+use crate::domain::gossip::roster::{MemberCard, transport_key};
+use crate::domain::gossip::wire::{Answer, Question};
+use crate::domain::identity::NodeKey;
+use crate::domain::ledger::UsageReceipt;
+
+impl Federation {
+    fn transport_key(&self) -> Option<Arc<NodeKey>> {
+        self.actor.membership.borrow().as_ref().map(|view| Arc::clone(&view.key))
+    }
+
+    /// Acknowledges what a member has done since the last receipt. Whatever fails is tried again later.
+    pub(super) async fn acknowledge(&self, network: &P2pNetwork, card: &MemberCard) -> Option<()> {
+        let (key, provider) = (self.transport_key()?, transport_key(&card.peer_id)?);
+        let own = *key.public_key();
+        let read = move |store: &Store| {
+            Ok((store.given_and_taken(provider)?.1, store.receipt(provider, own)?))
+        };
+        let (taken, last) = self.actor.store.run_blocking(read).await.ok()?;
+        if last.map(|it| it.usage).unwrap_or_default().covers(&taken) {
+            return None;
+        }
+        let receipt = UsageReceipt::acknowledge(&key, provider, taken);
+        let question = Question::Acknowledge { receipt: Box::new(receipt.clone()) };
+        let Ok(Answer::Countersigned { signature }) =
+            ask(network, &card.peer_id, &card.addresses, &question).await
+        else {
+            return None;
+        };
+        let receipt = UsageReceipt { provider_signature: Some(signature), ..receipt };
+        self.actor.store.keep_receipt(&receipt.is_valid().then_some(receipt)?).await.ok()
+    }
+
+    pub(super) async fn countersign(&self, from: &str, receipt: UsageReceipt) -> Option<Answer> {
+        self.roster().await.member(from)?;
+        let consumer = transport_key(from).filter(|key| *key == receipt.consumer)?;
+        // Of two at once the smaller must not be written last.
+        let (_settling, provider) = (self.settling.lock().await, receipt.provider);
+        let last = self
+            .actor
+            .store
+            .run_blocking(move |store| store.receipt(provider, consumer))
+            .await
+            .ok()?;
+        let receipt = receipt
+            .countersign(&*self.transport_key()?, last.map(|it| it.usage).unwrap_or_default())?;
+        self.actor.store.keep_receipt(&receipt).await.ok()?;
+        Some(Answer::Countersigned { signature: receipt.provider_signature? })
+    }
+}

@@ -1,0 +1,180 @@
+//! Keeps the keys and reads the books. The rules are in `domain::ledger`. Answers are booked with their envelopes
+//! and reservations are in [`Accounts`], so prompts are served and paid for also while this actor is down.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+
+use crate::actor::{Actor, Failure, MessageContext};
+use crate::adapters::p2p::membership::{MemberView, Membership};
+use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
+use crate::clock;
+use crate::domain::bytes::to_hex;
+use crate::domain::chain::Validator;
+use crate::domain::digest::domain_separated_digest;
+use crate::domain::ledger::{
+    AccessKey, DAYS_KEPT, KEY_PREFIX, KeyTerms, MEMBER, Posting, SUPPLY, Usage, UsageReceipt,
+    day_of, member_account,
+};
+use crate::messages::accounts::Accounts;
+use crate::messages::ledger::{
+    KeyStatus, LedgerError, LedgerMsg, MadeKey, MemberBalance, UsageLine, UsageReport,
+};
+use crate::metrics::LedgerMeter;
+
+/// The actor's name.
+pub const NAME: &str = "ledger";
+
+/// The ledger actor.
+#[derive(Clone, Debug)]
+pub struct LedgerActor {
+    /// The keys in force.
+    pub accounts: Accounts,
+    /// Has keys and books.
+    pub store: Arc<Store>,
+    /// Knows what members are called.
+    pub membership: Membership,
+    /// Counts by account.
+    pub meter: LedgerMeter,
+    /// Held while a key changes, also by work of an earlier incarnation, so that disk and memory agree.
+    pub changing: Arc<Mutex<()>>,
+}
+
+impl Actor for LedgerActor {
+    type Msg = LedgerMsg;
+    type State = ();
+
+    const STARTS_AT_ONCE: bool = true;
+
+    async fn start(&self) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn handle(
+        &self,
+        message: LedgerMsg,
+        context: MessageContext,
+        (): &mut (),
+    ) -> Result<(), Failure> {
+        let ledger = self.clone();
+        match message {
+            LedgerMsg::CreateKey { name, terms, reply } => {
+                context.spawn(async move { reply.send(ledger.create(name, terms).await) })
+            }
+            LedgerMsg::ChangeKey { name, terms, reply } => {
+                context.spawn(async move { reply.send(ledger.change(&name, terms).await) })
+            }
+            LedgerMsg::RevokeKey { name, reply } => {
+                context.spawn(async move { reply.send(ledger.revoke(&name).await) })
+            }
+            LedgerMsg::Keys { reply } => context.spawn_blocking(move || {
+                let keys: Vec<_> = ledger.accounts.budgets().keys().cloned().collect();
+                reply.send(keys.into_iter().map(|key| ledger.accounts.status(key)).collect());
+            }),
+            LedgerMsg::Pay { bill, reply } => context.spawn(async move {
+                let booked = ledger.store.charge(bill.debit.clone()).await;
+                reply.send(booked.map(|()| bill.paid()).map_err(unavailable));
+            }),
+            LedgerMsg::Usage { days, reply } => {
+                context.spawn_blocking(move || reply.send(ledger.usage(days).map_err(unavailable)))
+            }
+            LedgerMsg::Balances { reply } => {
+                context.spawn_blocking(move || reply.send(ledger.balances().map_err(unavailable)))
+            }
+        }
+        Ok(())
+    }
+}
+
+impl LedgerActor {
+    async fn create(&self, name: String, terms: KeyTerms) -> Result<MadeKey, LedgerError> {
+        let mut drawn = [0; 24];
+        getrandom::fill(&mut drawn).map_err(unavailable)?;
+        let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
+        let _changing = self.changing.lock().await;
+        let key = self
+            .keep(AccessKey { name, digest: domain_separated_digest(secret.as_bytes()), terms })
+            .await?;
+        Ok(MadeKey { secret: key.terms.member.is_none().then_some(secret), key })
+    }
+
+    async fn change(&self, name: &str, terms: KeyTerms) -> Result<KeyStatus, LedgerError> {
+        let _changing = self.changing.lock().await;
+        let key = self.accounts.budgets().key(name)?.clone();
+        self.keep(AccessKey { terms, ..key }).await
+    }
+
+    async fn keep(&self, key: AccessKey) -> Result<KeyStatus, LedgerError> {
+        self.accounts.budgets().check(&key)?;
+        let mut batch = RowBatch::default();
+        batch.put(RowTable::Keys, &key.name, &key);
+        self.store.write_rows(batch).await.map_err(unavailable)?;
+        self.accounts.budgets().insert(key.clone());
+        Ok(self.accounts.status(key))
+    }
+
+    async fn revoke(&self, name: &str) -> Result<KeyStatus, LedgerError> {
+        let _changing = self.changing.lock().await;
+        let key = self.accounts.budgets().key(name)?.clone();
+        let mut batch = RowBatch::default();
+        batch.remove(RowTable::Keys, name);
+        self.store.write_rows(batch).await.map_err(unavailable)?;
+        self.accounts.budgets().remove(&key);
+        self.meter.forget(&key.account());
+        Ok(self.accounts.status(key))
+    }
+
+    fn members(&self) -> Vec<Validator> {
+        self.membership.borrow().iter().flat_map(MemberView::members).collect()
+    }
+
+    fn usage(&self, days: u32) -> Result<UsageReport, StoreError> {
+        let (mut sums, mut total) = (BTreeMap::<_, Usage>::new(), Usage::default());
+        for day in (1..=day_of(clock::now_ms())).rev().take(days.min(DAYS_KEPT) as usize) {
+            for Posting { account, machine, model, usage, .. } in self.store.postings(day)? {
+                total += usage;
+                if account != SUPPLY {
+                    *sums.entry((account, machine, model)).or_default() += usage;
+                }
+            }
+        }
+        let name = |it: Validator| (member_account(it.key.node_id()), format!("{MEMBER}{it}"));
+        let names: BTreeMap<_, _> = self.members().into_iter().map(name).collect();
+        let named = |account: String| names.get(&account).cloned().unwrap_or(account);
+        let line = |((account, machine, model), usage)| UsageLine {
+            account: named(account),
+            machine: named(machine),
+            model,
+            usage,
+        };
+        Ok(UsageReport {
+            usage: sums.into_iter().map(line).collect(),
+            balanced: total == Usage::default(),
+        })
+    }
+
+    fn balances(&self) -> Result<Vec<MemberBalance>, StoreError> {
+        let Some(own) = self.membership.borrow().as_ref().map(|view| *view.key.public_key()) else {
+            return Ok(Vec::new());
+        };
+        let tokens =
+            |receipt: &Option<UsageReceipt>| receipt.as_ref().map_or(0, |it| it.usage.tokens());
+        let balance = |Validator { key, identity, name }| {
+            let (gave, took) = (self.store.receipt(key, own)?, self.store.receipt(own, key)?);
+            Ok(MemberBalance {
+                name,
+                node_id: identity.node_id().to_hex(),
+                gave: tokens(&gave),
+                took: tokens(&took),
+                unsigned: self.store.given_and_taken(key)?.0.tokens().saturating_sub(tokens(&took)),
+                receipts: gave.into_iter().chain(took).collect(),
+            })
+        };
+        self.members().into_iter().filter(|member| member.key != own).map(balance).collect()
+    }
+}
+
+fn unavailable(error: impl ToString) -> LedgerError {
+    LedgerError::Unavailable(error.to_string())
+}

@@ -1,0 +1,116 @@
+//! The books: one sum for each day, account, machine and model. The charge for an answer is written in the
+//! transaction of its envelope, and only if that is new. So it costs no flush of its own, and whoever dies when, an
+//! answer is paid exactly once.
+
+use std::collections::BTreeMap;
+
+use redb::{ReadableTable, WriteTransaction};
+
+use super::rows::parse;
+use super::writer::Op;
+use super::{RowBatch, RowTable, Store, StoreError};
+use crate::domain::identity::PublicKey;
+use crate::domain::ledger::{
+    ALL_TIME, Budgets, DAYS_KEPT, LOCAL, OWNER, Posting, Usage, UsageReceipt, day_of,
+    member_account,
+};
+
+fn day_key(day: u32) -> String {
+    format!("day/{day:010}/")
+}
+
+fn posting_key(day: u32, account: &str, machine: &str, model: &str) -> String {
+    format!("{}{account}/{machine}/{model}", day_key(day))
+}
+
+fn receipt_key(provider: PublicKey, consumer: PublicKey) -> String {
+    format!("receipt/{provider}/{consumer}")
+}
+
+/// Books debits with their credits.
+pub(super) fn post(write: &WriteTransaction, debits: &[&Posting]) -> Result<(), redb::Error> {
+    let Some(first) = debits.first() else { return Ok(()) };
+    let mut sums = BTreeMap::<String, Posting>::new();
+    for it in debits.iter().flat_map(|debit| debit.entries()) {
+        let key = posting_key(it.day, &it.account, &it.machine, &it.model);
+        sums.entry(key).and_modify(|sum| sum.usage += it.usage).or_insert(it);
+    }
+    let mut table = write.open_table(RowTable::Ledger.definition())?;
+    let mut has_grown = false;
+    for (key, mut sum) in sums {
+        match table.get(key.as_str())? {
+            Some(before) => sum.usage += parse::<Posting>(&key, before.value())?.usage,
+            None => has_grown = true,
+        }
+        table.insert(key.as_str(), serde_json::to_vec(&sum).unwrap_or_default().as_slice())?;
+    }
+    // Only the month before those that are kept: a clock that is years ahead for a moment takes nothing.
+    if has_grown && first.day > DAYS_KEPT + 31 {
+        let (from, to) = (day_key(first.day - DAYS_KEPT - 31), day_key(first.day - DAYS_KEPT));
+        table.retain_in(from.as_str()..to.as_str(), |_, _| false)?;
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Books work that has no envelope. It is on its way when this returns, and on disk when the future ends.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub fn charge(&self, debit: Posting) -> impl Future<Output = Result<(), StoreError>> + use<> {
+        let queued = self.enqueue(Op::Charge(debit));
+        async { queued?.await.map_err(|_| StoreError::Closed)?.map(drop) }
+    }
+
+    /// The keys, and what is spent today. Reads the disk, as do the next three.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn budgets(&self, now_ms: i64) -> Result<Budgets, StoreError> {
+        Ok(Budgets::new(self.rows(RowTable::Keys, "")?, &self.postings(day_of(now_ms))?, now_ms))
+    }
+
+    /// The sums of one day.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn postings(&self, day: u32) -> Result<Vec<Posting>, StoreError> {
+        self.rows(RowTable::Ledger, &day_key(day))
+    }
+
+    /// What this node has given to a member and has taken from it, by its own books.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn given_and_taken(&self, member: PublicKey) -> Result<(Usage, Usage), StoreError> {
+        let member = member_account(member.node_id());
+        let total = |account: &str, machine: &str| {
+            let row =
+                self.row::<Posting>(RowTable::Ledger, &posting_key(ALL_TIME, account, machine, ""));
+            row.map(|row| row.map(|it| it.usage).unwrap_or_default())
+        };
+        Ok((total(&member, LOCAL)?, total(OWNER, &member)?))
+    }
+
+    /// The last receipt that these two signed.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn receipt(
+        &self,
+        provider: PublicKey,
+        consumer: PublicKey,
+    ) -> Result<Option<UsageReceipt>, StoreError> {
+        self.row(RowTable::Ledger, &receipt_key(provider, consumer))
+    }
+
+    /// Keeps a receipt in the place of the last one.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn keep_receipt(&self, receipt: &UsageReceipt) -> Result<(), StoreError> {
+        let mut batch = RowBatch::default();
+        batch.put(RowTable::Ledger, receipt_key(receipt.provider, receipt.consumer), receipt);
+        self.write_rows(batch).await
+    }
+}

@@ -1,0 +1,202 @@
+//! API keys, and who used how much.
+
+use axum::Json;
+use axum::extract::rejection::{PathRejection, QueryRejection};
+use axum::extract::{Path, Query, State};
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use crate::domain::ledger::{DAYS_KEPT, Denial, KeyError, KeyTerms};
+use crate::http::app::{App, RequestClient, RequestDeadline};
+use crate::http::body::Body;
+use crate::http::error::ApiError;
+use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
+use crate::messages::ledger::{KeyStatus, LedgerError, MadeKey, MemberBalance, UsageReport};
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    vec![
+        group(
+            Class::Read,
+            RateLimit::Read,
+            TimeLimit::Request,
+            [routes!(list), routes!(usage), routes!(balance)],
+        ),
+        group(Class::Read, RateLimit::Read, TimeLimit::Request, [routes!(own)]).for_keys(),
+        group(
+            Class::Privileged,
+            RateLimit::Privileged,
+            TimeLimit::Request,
+            [routes!(create, revoke), routes!(change)],
+        ),
+    ]
+}
+
+/// The keys of a node.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(examples(json!({ "keys": [] })))]
+struct KeyList {
+    /// At most 4,096.
+    keys: Vec<KeyStatus>,
+}
+
+/// Lists the API keys, without their secrets.
+#[utoipa::path(get, path = "/api/v1/keys", responses((status = 200, body = KeyList)))]
+async fn list(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Json<KeyList>, ApiError> {
+    Ok(Json(KeyList { keys: app.handles.ledger.keys(deadline).await? }))
+}
+
+/// Tells the holder of an API key what it allows and what it has spent.
+#[utoipa::path(
+    get,
+    path = "/api/v1/key",
+    responses((status = 200, body = KeyStatus), (status = 404, description = "The request came without an API key.")),
+)]
+async fn own(
+    State(app): State<App>,
+    RequestClient(client): RequestClient,
+) -> Result<Json<KeyStatus>, ApiError> {
+    let key = app.handles.accounts.budgets().key_of(client).cloned();
+    Ok(Json(app.handles.accounts.status(key.ok_or(LedgerError::Key(KeyError::Unknown))?)))
+}
+
+/// Which key.
+#[derive(Debug, Deserialize, IntoParams)]
+struct KeyPath {
+    /// What its owner calls it.
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}$", example = "alice")]
+    name: String,
+}
+
+/// Makes an API key.
+///
+/// Its holder may ask models and fetch the proofs of the answers, and nothing else. The secret is shown this once.
+#[utoipa::path(
+    post,
+    path = "/api/v1/keys/{name}",
+    params(KeyPath),
+    request_body = KeyTerms,
+    responses((status = 200, body = MadeKey), (status = 409, description = "The name is taken, or there are too many.")),
+)]
+async fn create(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    path: Result<Path<KeyPath>, PathRejection>,
+    Body(terms): Body<KeyTerms>,
+) -> Result<Json<MadeKey>, ApiError> {
+    Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, terms).await??))
+}
+
+/// Replaces the terms of an API key.
+///
+/// All of them: what is left out has no limit from then on.
+#[utoipa::path(
+    post,
+    path = "/api/v1/keys/{name}/terms",
+    params(KeyPath),
+    request_body = KeyTerms,
+    responses(
+        (status = 200, body = KeyStatus),
+        (status = 404, description = "There is no such key."),
+        (status = 409, description = "That member has another key."),
+    ),
+)]
+async fn change(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    path: Result<Path<KeyPath>, PathRejection>,
+    Body(terms): Body<KeyTerms>,
+) -> Result<Json<KeyStatus>, ApiError> {
+    Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, terms).await??))
+}
+
+/// Revokes an API key.
+#[utoipa::path(
+    delete,
+    path = "/api/v1/keys/{name}",
+    params(KeyPath),
+    responses((status = 200, body = KeyStatus), (status = 404, description = "There is no such key.")),
+)]
+async fn revoke(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    path: Result<Path<KeyPath>, PathRejection>,
+) -> Result<Json<KeyStatus>, ApiError> {
+    Ok(Json(app.handles.ledger.revoke_key(deadline, path?.0.name).await??))
+}
+
+/// Which time.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct UsageQuery {
+    /// So many days (UTC), today included; 1 unless told otherwise.
+    #[param(nullable = false, minimum = 1, maximum = 400)]
+    days: Option<u32>,
+}
+
+/// Tells who used how much of which model on which machine.
+#[utoipa::path(get, path = "/api/v1/usage", params(UsageQuery), responses((status = 200, body = UsageReport)))]
+async fn usage(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    query: Result<Query<UsageQuery>, QueryRejection>,
+) -> Result<Json<UsageReport>, ApiError> {
+    let days = query?.days.unwrap_or(1);
+    if !(1..=DAYS_KEPT).contains(&days) {
+        return Err(ApiError::invalid("OUT_OF_RANGE", format!("days is 1 to {DAYS_KEPT}")));
+    }
+    Ok(Json(app.handles.ledger.usage(deadline, days).await??))
+}
+
+/// Who gave and who took.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(examples(json!({ "members": [] })))]
+struct PoolBalance {
+    /// Each other member.
+    members: Vec<MemberBalance>,
+}
+
+/// Tells what this node and each other member have done for each other.
+#[utoipa::path(get, path = "/api/v1/pool/balance", responses((status = 200, body = PoolBalance)))]
+async fn balance(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Json<PoolBalance>, ApiError> {
+    Ok(Json(PoolBalance { members: app.handles.ledger.balances(deadline).await?? }))
+}
+
+impl From<LedgerError> for ApiError {
+    fn from(error: LedgerError) -> Self {
+        let (code, text) = (error.code(), error.to_string());
+        match error {
+            LedgerError::Key(KeyError::Invalid(field, _)) => {
+                Self::invalid(code, text).with_details(format!("$.{field}"))
+            }
+            LedgerError::Key(KeyError::Unknown) => Self::new(StatusCode::NOT_FOUND, code, text),
+            LedgerError::Key(_) => Self::new(StatusCode::CONFLICT, code, text),
+            LedgerError::Unavailable(_) => Self::unavailable(
+                code,
+                "the ledger cannot be used at present; bizra health says why",
+            )
+            .with_log_reason(text),
+        }
+    }
+}
+
+impl From<Denial> for ApiError {
+    fn from(denial: Denial) -> Self {
+        let (code, text) = (denial.code(), denial.to_string());
+        match denial {
+            Denial::Key => Self::new(StatusCode::UNAUTHORIZED, code, text),
+            Denial::Model(_) => Self::forbidden(code, text).with_details("$.model"),
+            Denial::Reserved => Self::too_many(code, text, Self::SOON),
+            Denial::Rate(wait) | Denial::Spent { wait, .. } => {
+                Self::too_many(code, text, wait).not_before(wait)
+            }
+        }
+    }
+}

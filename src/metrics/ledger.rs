@@ -1,0 +1,60 @@
+//! Use by account. The node's owner names the keys, and no label holds a secret.
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+
+use crate::metrics::Metrics;
+
+/// `begun`: some of it was sent and is paid for. `abandoned`: the caller left before that.
+const OUTCOMES: [&str; 5] = ["answered", "begun", "abandoned", "failed", "denied"];
+
+/// The metrics of the ledger; cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct LedgerMeter {
+    requests: Family<[(&'static str, String); 2], Counter>,
+    tokens: Family<[(&'static str, String); 1], Counter>,
+}
+
+impl Metrics {
+    /// The metrics of the ledger.
+    pub fn ledger(&self) -> LedgerMeter {
+        self.0.ledger.clone()
+    }
+}
+
+fn labels(account: &str, outcome: &str) -> [(&'static str, String); 2] {
+    [("account", account.to_owned()), ("outcome", outcome.to_owned())]
+}
+
+impl LedgerMeter {
+    pub(super) fn register(registry: &mut Registry) -> Self {
+        let meter = Self::default();
+        registry.register(
+            "requests",
+            "Requests by who asked and what became of them",
+            meter.requests.clone(),
+        );
+        registry.register(
+            "tokens",
+            "Tokens of prompts and answers by who pays for them",
+            meter.tokens.clone(),
+        );
+        meter
+    }
+
+    pub(crate) fn request(&self, account: &str, outcome: &'static str) {
+        debug_assert!(OUTCOMES.contains(&outcome));
+        self.requests.get_or_create(&labels(account, outcome)).inc();
+    }
+
+    pub(crate) fn tokens(&self, account: &str, tokens: u64) {
+        self.tokens.get_or_create(&[("account", account.to_owned())]).inc_by(tokens);
+    }
+
+    /// Drops the series of a key that is revoked.
+    pub(crate) fn forget(&self, account: &str) {
+        self.tokens.remove(&[("account", account.to_owned())]);
+        OUTCOMES.iter().for_each(|outcome| _ = self.requests.remove(&labels(account, outcome)));
+    }
+}

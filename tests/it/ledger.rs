@@ -1,0 +1,317 @@
+//! API keys at every door, and books that are exact whatever dies.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bizra_omega::adapters::store::Store;
+use bizra_omega::config::AuthMode;
+use bizra_omega::domain::envelope::{EnvelopeId, LogRange};
+use bizra_omega::http::router::{Class, routes};
+use bizra_omega::node::{self, Node};
+use futures_util::future::join_all;
+use futures_util::{SinkExt, StreamExt};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+
+use crate::live::{self, Client, Process, SECOND};
+
+const DEMO: &str = "bizra-demo";
+const GENERATE: &str = "/api/v1/inference/generate";
+
+struct Gateway {
+    node: Node,
+    owner: Client,
+    dir: TempDir,
+}
+
+async fn gateway(auth: AuthMode) -> Gateway {
+    not_at_midnight().await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    config.auth.mode = auth;
+    let node = node::start(config).await.unwrap();
+    Gateway { owner: Client::new(node.address(), dir.path()), node, dir }
+}
+
+/// Budgets are renewed then.
+pub(crate) async fn not_at_midnight() {
+    let left_s = 86_400 - (bizra_omega::clock::shown_ms() / 1000 % 86_400) as u32;
+    tokio::time::sleep(if left_s < 120 { left_s * SECOND } else { 0 * SECOND }).await;
+}
+
+pub(crate) async fn key(owner: &Client, name: &str, terms: Value) -> String {
+    let (status, made) = owner.post(&format!("/keys/{name}"), &terms).await;
+    assert_eq!(status, 200, "{made}");
+    made["secret"].as_str().unwrap().to_owned()
+}
+
+/// Requests and tokens by account.
+async fn books(owner: &Client) -> BTreeMap<String, (u64, u64)> {
+    let (_, report) = owner.get("/usage?days=2").await;
+    assert_eq!(report["balanced"], true, "{report}");
+    let mut sums = BTreeMap::<_, (u64, u64)>::new();
+    for line in report["usage"].as_array().unwrap() {
+        let sum = sums.entry(line["account"].as_str().unwrap().to_owned()).or_default();
+        sum.0 += line["requests"].as_u64().unwrap();
+        sum.1 += line["input_tokens"].as_u64().unwrap() + line["output_tokens"].as_u64().unwrap();
+    }
+    sums
+}
+
+pub(crate) fn tokens(envelope: &Value) -> u64 {
+    ["prompt_tokens", "completion_tokens"]
+        .iter()
+        .map(|it| envelope["payload"][it].as_u64().unwrap())
+        .sum()
+}
+
+fn prompt(more: Value) -> Value {
+    let mut body = json!({ "prompt": "Once upon a time", "max_tokens": 4 });
+    body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    body
+}
+
+impl Gateway {
+    async fn send(&self, method: &str, path: &str, key: &str, body: &Value) -> reqwest::Response {
+        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let request = client
+            .request(method.parse().unwrap(), format!("http://{}{path}", self.node.address()));
+        let request = if path == "/v1/messages" {
+            request.header("x-api-key", key)
+        } else {
+            request.bearer_auth(key)
+        };
+        request
+            .header("content-type", "application/json")
+            .body(body.to_string())
+            .send()
+            .await
+            .unwrap()
+    }
+
+    async fn ask(&self, key: &str, more: Value) -> (u16, Value) {
+        Client::with_token(self.node.address(), key)
+            .post("/inference/generate", &prompt(more))
+            .await
+    }
+
+    async fn bizra(&self, args: &[&str]) -> String {
+        let (code, out, errors) = live::bizra(self.dir.path(), None, args).await;
+        assert_eq!(code, 0, "{args:?}: {errors}");
+        out
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_budget_holds_at_every_door() {
+    let gateway = gateway(AuthMode::Local).await;
+    let (messages, options) =
+        (json!([{ "role": "user", "content": "Once" }]), json!({ "num_predict": 4 }));
+    let doors = [
+        (GENERATE, prompt(json!({}))),
+        (GENERATE, prompt(json!({ "stream": true }))),
+        ("/v1/completions", prompt(json!({ "model": DEMO }))),
+        ("/v1/chat/completions", json!({ "model": DEMO, "messages": messages, "stream": true })),
+        ("/v1/responses", json!({ "model": DEMO, "input": "Once" })),
+        ("/v1/messages", json!({ "model": DEMO, "messages": messages, "max_tokens": 4 })),
+        ("/v1/embeddings", json!({ "input": "Once upon a time" })),
+        ("/api/chat", json!({ "model": DEMO, "messages": messages, "options": options })),
+        ("/api/generate", json!({ "model": DEMO, "prompt": "Once", "options": options })),
+        ("/api/embed", json!({ "input": "Once upon a time" })),
+    ];
+    for (number, (path, body)) in doors.iter().enumerate() {
+        let key = key(&gateway.owner, &number.to_string(), json!({ "tokens_per_day": 2 })).await;
+        let answer = gateway.send("POST", path, &key, body).await;
+        let (status, text) = (answer.status(), answer.text().await.unwrap());
+        assert_eq!(status, 200, "{path}: {text}");
+        assert_eq!(books(&gateway.owner).await[&format!("key:{number}")].0, 1, "{path}");
+        let refused = gateway.send("POST", path, &key, body).await;
+        assert_eq!(refused.status(), 429, "{path}");
+        assert!(refused.headers()["retry-after"].to_str().unwrap().parse::<u32>().unwrap() > 5);
+        assert!(refused.text().await.unwrap().contains("T00:00:00"), "{path}");
+    }
+
+    let key = key(&gateway.owner, "socket", json!({ "tokens_per_day": 2 })).await;
+    let mut request =
+        format!("ws://{}/api/v1/ws", gateway.node.address()).into_client_request().unwrap();
+    request.headers_mut().insert("x-api-key", key.parse().unwrap());
+    let stream = tokio::net::TcpStream::connect(gateway.node.address()).await.unwrap();
+    let (mut socket, _) = tokio_tungstenite::client_async(request, stream).await.unwrap();
+    let frames = [
+        (prompt(json!({ "type": "generate", "id": 1 })), Value::Null),
+        (prompt(json!({ "type": "generate", "id": 2 })), json!("BUDGET_SPENT")),
+        // Events name the envelopes of everybody.
+        (json!({ "type": "subscribe", "topic": "envelopes" }), json!("NOT_FOR_KEYS")),
+    ];
+    for (frame, code) in frames {
+        socket.send(frame.to_string().into()).await.unwrap();
+        let last = loop {
+            let frame: Value =
+                serde_json::from_slice(&socket.next().await.unwrap().unwrap().into_data())
+                    .unwrap_or_default();
+            if ["done", "error", "subscribed"].iter().any(|it| frame["type"] == *it) {
+                break frame;
+            }
+        };
+        assert_eq!(last["code"], code, "{last}");
+    }
+    assert!(!books(&gateway.owner).await.contains_key("owner"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_opens_models_and_proofs_and_nothing_else() {
+    let gateway = gateway(AuthMode::Token).await;
+    let key = key(&gateway.owner, "alice", json!({})).await;
+    let open = [
+        "/v1/",
+        "/api/v1/inference/generate",
+        "/api/v1/inference/models",
+        "/api/v1/inference/tier",
+        "/api/v1/pci/envelope/",
+        "/api/v1/ws",
+    ];
+    for route in routes().iter().filter(|route| route.class != Class::Open) {
+        let path = route.path.replace(['{', '}', '*'], "");
+        let is_for_models = !path.starts_with("/api/v1/") && path.starts_with("/api/")
+            || open.iter().any(|it| path.starts_with(it));
+        let is_open = route.class != Class::Privileged && (is_for_models || path == "/api/v1/key");
+        let status =
+            gateway.send(route.method.as_str(), &path, &key, &json!({})).await.status().as_u16();
+        assert!(status != 401 && (status != 403) == is_open, "{path}: {status}");
+    }
+    assert_eq!(gateway.ask(&key, json!({ "preferences_of": "bob" })).await.0, 403);
+    assert_eq!(gateway.ask(&key, json!({})).await.0, 200);
+    let shown = [gateway.owner.get("/metrics").await.1, gateway.owner.get("/keys").await.1]
+        .map(|it| it.to_string());
+    let store =
+        String::from_utf8_lossy(&std::fs::read(gateway.dir.path().join("node.redb")).unwrap())
+            .into_owned();
+    assert!(
+        shown.iter().chain([&store]).all(|it| it.contains("alice") && !it.contains(&key[10..]))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn terms_hold_from_the_moment_that_they_change() {
+    let gateway = gateway(AuthMode::Local).await;
+    let key = gateway
+        .bizra(&["keys", "create", "ann", "--models", "large", "--expires", "30d"])
+        .await
+        .trim()
+        .to_owned();
+    assert_eq!(gateway.owner.post("/keys/ann", &json!({})).await.0, 409);
+    assert_eq!(gateway.owner.post("/keys/bob", &json!({ "token_per_day": 5 })).await.0, 422);
+    assert_eq!(gateway.ask(&key, json!({ "model": DEMO })).await.1["code"], "MODEL_NOT_ALLOWED");
+    assert_eq!(
+        gateway.ask(&key, json!({})).await.1["code"],
+        "UNKNOWN_MODEL",
+        "it does not get whatever there is"
+    );
+    assert!(
+        !gateway
+            .send("GET", "/v1/models", &key, &json!({}))
+            .await
+            .text()
+            .await
+            .unwrap()
+            .contains(DEMO)
+    );
+    let (_, own) = Client::with_token(gateway.node.address(), &key).get("/key").await;
+    assert_eq!(
+        (&own["tokens_today"], &own["tokens_reserved"]),
+        (&json!(0), &json!(0)),
+        "what fails is released"
+    );
+
+    gateway
+        .bizra(&["keys", "change", "ann", "--tokens-per-day", "0", "--fallback-model", DEMO])
+        .await;
+    gateway.bizra(&["keys", "change", "ann", "--requests-per-minute", "1"]).await;
+    assert_eq!(gateway.ask(&key, json!({ "model": "large" })).await.1["model"], DEMO);
+    assert_eq!(gateway.ask(&key, json!({})).await.1["code"], "KEY_RATE_LIMITED");
+    gateway.bizra(&["keys", "change", "ann", "--requests-per-minute", "none"]).await;
+    assert_eq!(gateway.ask(&key, json!({})).await.0, 200);
+    gateway.bizra(&["keys", "revoke", "ann"]).await;
+    assert_eq!(gateway.ask(&key, json!({})).await.0, 401, "also where no key is needed");
+    assert!(gateway.bizra(&["usage"]).await.contains("key:ann"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_hangs_up_before_the_end_pays_for_what_was_sent() {
+    let gateway = gateway(AuthMode::Local).await;
+    let key = key(&gateway.owner, "early", json!({})).await;
+    let body = prompt(json!({ "stream": true, "max_tokens": 200, "temperature": 0 }));
+    let mut answer = gateway.send("POST", GENERATE, &key, &body).await;
+    while !String::from_utf8_lossy(&answer.chunk().await.unwrap().unwrap()).contains("\"text\"") {}
+    drop(answer);
+    let booked = async {
+        while books(&gateway.owner).await.is_empty() {
+            tokio::time::sleep(SECOND / 50).await;
+        }
+    };
+    tokio::time::timeout(60 * SECOND, booked).await.unwrap();
+    let (requests, tokens) = books(&gateway.owner).await["key:early"];
+    assert!(requests == 1 && tokens > 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
+    not_at_midnight().await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start(dir.path()).await;
+    let owner = process.client();
+    // In the proofs their answers are told apart by their seeds.
+    let keys = [
+        key(&owner, "0", json!({})).await,
+        key(&owner, "1", json!({ "tokens_per_day": 30 })).await,
+    ];
+    let mut acknowledged = Vec::new();
+    for actor in ["envelope", "ledger", "inference-router"] {
+        let (done, address, owner) = (AtomicU64::new(0), process.address.clone(), process.client());
+        let call = async |caller: usize| {
+            let seed = usize::from(caller < 4);
+            let (client, mut answers) = (Client::with_token(&address, &keys[seed]), Vec::new());
+            while let Ok(answer) =
+                client.try_post("/inference/generate", &prompt(json!({ "seed": seed }))).await
+            {
+                let answer: Value = serde_json::from_str(&answer.text().await.unwrap_or_default())
+                    .unwrap_or_default();
+                let Some(id) = answer["envelope"]["id"].as_str().and_then(EnvelopeId::from_text)
+                else {
+                    tokio::time::sleep(SECOND / 4).await;
+                    continue;
+                };
+                answers.push(id);
+                if done.fetch_add(1, Ordering::Relaxed) == 10 {
+                    drop(owner.try_post(&format!("/actors/{actor}/stop"), &json!({})).await);
+                }
+            }
+            answers
+        };
+        let (answers, ()) = tokio::join!(
+            join_all((0..64).map(|it| call(it))),
+            process.kill_amid((&done, 40), 120 * SECOND, 30)
+        );
+        acknowledged.extend(answers.concat());
+        process = Process::start(dir.path()).await;
+    }
+    let (booked, (_, listed)) =
+        (books(&process.client()).await, process.client().get("/keys").await);
+    process.child.kill().await.unwrap();
+
+    let store = Store::open(dir.path(), 0).unwrap();
+    let heads = store.page(&LogRange { limit: 1000, since_ms: 0, after: None }).unwrap();
+    assert!(acknowledged.iter().all(|id| heads.iter().any(|head| head.id == *id)));
+    let (mut sealed, mut most) = (BTreeMap::<_, (u64, u64)>::new(), 0);
+    for head in heads {
+        let envelope: Value =
+            serde_json::from_slice(&store.find_envelope(head.id).unwrap().unwrap()).unwrap();
+        let sum =
+            sealed.entry(format!("key:{}", envelope["payload"]["parameters"]["seed"])).or_default();
+        (*sum, most) = ((sum.0 + 1, sum.1 + tokens(&envelope)), most.max(tokens(&envelope)));
+    }
+    assert_eq!(booked, sealed);
+    assert_eq!(listed["keys"][1]["tokens_today"], booked["key:1"].1);
+    assert!(booked["key:1"].1 < 30 + most, "{booked:?}");
+}
