@@ -17,6 +17,7 @@ use crate::domain::inference::request::RequestLimits;
 mod embedding;
 mod environment;
 mod http;
+mod hunter;
 mod load;
 mod models;
 mod patterns;
@@ -29,6 +30,7 @@ mod ws;
 
 pub use embedding::EmbeddingConfig;
 pub use http::{HttpConfig, RateConfig};
+pub use hunter::HunterConfig;
 pub use load::{ConfigError, Flags, ValueSource, ValueSources};
 pub use models::{ModelsConfig, PYTHON_INDEX, Secret};
 pub use patterns::PatternsConfig;
@@ -70,6 +72,8 @@ pub struct Config {
     pub patterns: PatternsConfig,
     /// How people like to be answered.
     pub preferences: PreferencesConfig,
+    /// How the node watches itself.
+    pub hunter: HunterConfig,
     /// The peer network.
     pub gossip: GossipConfig,
 }

@@ -20,6 +20,7 @@ pub mod messages {
     pub mod gossip;
     pub mod handles;
     pub mod http;
+    pub mod hunter;
     pub mod identity;
     pub mod inference_router;
     pub mod ledger;
@@ -39,6 +40,7 @@ pub mod actors {
     pub mod gate_chain;
     pub mod gossip;
     pub mod http;
+    pub mod hunter;
     pub mod identity;
     pub mod inference_router;
     pub mod ledger;
@@ -96,6 +98,7 @@ pub mod adapters {
     pub mod process;
     pub mod store;
     pub mod upstream;
+    pub mod webhook;
 }
 
 pub use adapters::edge::engine_program;
@@ -117,6 +120,7 @@ pub mod http {
     pub mod error;
     mod error_shape;
     mod federation;
+    mod findings;
     mod gates;
     mod generation;
     mod health;
@@ -168,6 +172,7 @@ pub mod cli {
     pub mod error;
     mod federation;
     pub mod fetch;
+    mod findings;
     mod generate;
     pub mod identity;
     mod launch;

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
-    audit, backend, consensus, envelope, gate_chain, gossip, identity, ledger, models,
+    audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger, models,
     pattern_memory, preferences,
 };
 use crate::adapters::audit::{AuditLog, FileLimits};
@@ -25,6 +25,7 @@ use crate::adapters::p2p::link::PeerPlace;
 use crate::adapters::p2p::membership::Membership;
 use crate::adapters::process;
 use crate::adapters::store::{Store, StoreError, free_bytes};
+use crate::adapters::webhook::Webhook;
 use crate::address_file;
 use crate::clock;
 use crate::config::{Config, InferenceConfig};
@@ -178,7 +179,7 @@ async fn assemble<T>(
     let metrics = watched(config, &store);
     let embedder: Arc<dyn Embed> = Arc::new(Counted { embedder, metrics: metrics.clone() });
     let events = Events::new(metrics.events_missed());
-    events.announce([Topic::Actors, Topic::Inference, Topic::Envelopes]);
+    events.announce([Topic::Actors, Topic::Inference, Topic::Envelopes, Topic::Findings]);
     events.announce([Topic::Federation, Topic::Consensus, Topic::Models, Topic::Patterns]);
     let plan = ChildPlanner::new(&config.supervisor, drain, &metrics, &events);
     let supervisor = Root::address(&metrics);
@@ -303,6 +304,22 @@ async fn assemble<T>(
     let (preferences_child, preferences) =
         plan.actor(preferences::NAME, move || preferences_actor.clone());
 
+    let webhook = config.hunter.webhook_file.as_deref().map(Webhook::from_file).transpose();
+    let hunter_actor = hunter::HunterActor {
+        sources: hunter::HunterSources {
+            metrics: metrics.clone(),
+            events: events.clone(),
+            supervisor: supervisor.clone(),
+            gossip: gossip.clone(),
+            consensus: consensus.clone(),
+            ledger: ledger.clone(),
+        },
+        every_ms: config.hunter.every_ms,
+        store: Arc::clone(&store),
+        webhook: webhook.map_err(StartError::Webhook)?,
+    };
+    let (hunter_child, hunter) = plan.actor(hunter::NAME, move || hunter_actor.clone());
+
     let record = Arc::new(AuditLog::new(&data_dir, FileLimits::default(), clock::now_ms));
     // Once here, since a record that is damaged is not mended by starting its actor again.
     record.start()?;
@@ -318,6 +335,7 @@ async fn assemble<T>(
         gate_chain,
         envelope,
         audit,
+        hunter,
         ledger,
         accounts,
         inference,
@@ -339,6 +357,7 @@ async fn assemble<T>(
         memory_child,
         models_child,
         preferences_child,
+        hunter_child,
         audit_child,
     ];
     let (http_child, opened) = open(&plan, &handles, &metrics, embedder);

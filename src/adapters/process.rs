@@ -66,6 +66,11 @@ fn boot_seconds() -> Option<u64> {
     lines.map_while(Result::ok).find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok())
 }
 
+/// The memory that another process has in use; `None` if it has ended.
+pub fn resident_bytes_of(pid: u32) -> Option<u64> {
+    resident_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -11,6 +11,7 @@ use crate::cli::backup::{BackupArgs, RestoreArgs};
 use crate::cli::chain::{BlockCommand, GenesisCommand, VoteCommand};
 use crate::cli::doctor::DoctorArgs;
 use crate::cli::engine::EngineCommand;
+use crate::cli::findings::FindingsArgs;
 use crate::cli::generate::GenerateArgs;
 use crate::cli::identity::parse_node_id;
 use crate::cli::launch::LaunchArgs;
@@ -104,6 +105,10 @@ pub(super) enum Command {
     Status,
     /// Say whether the node serves: 0 it does, 1 it does not, 3 nobody answers
     Health,
+    /// Print what the node has noticed about itself and those who use it, and what to do
+    Findings(FindingsArgs),
+    /// Print what happened around the last failure, likely causes first
+    Why,
     /// Print the supervision tree, or make an actor fail
     Actors(ActorsArgs),
     /// Show the node live: health, actors, models, machines, a chat

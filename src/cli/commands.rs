@@ -16,9 +16,9 @@ use crate::cli::envelope::{Claims, LogClaim};
 use crate::cli::fetch::installed_model_of_node;
 use crate::cli::models::ModelsArgs;
 use crate::cli::{
-    audit, backup, chain, constitution, doctor, engine, envelope, federation, generate, identity,
-    launch, ledger, manual, models, patterns, preferences, printable, replay, run as conversation,
-    show, tlog, token, top,
+    audit, backup, chain, constitution, doctor, engine, envelope, federation, findings, generate,
+    identity, launch, ledger, manual, models, patterns, preferences, printable, replay,
+    run as conversation, show, tlog, token, top,
 };
 use crate::domain::fault::Fault;
 use crate::domain::inference::recorded::AskedAgain;
@@ -82,6 +82,8 @@ async fn carry_out(
         }
         Command::Health => health(&target.client()?, say).await,
         Command::Actors(args) => actors(args, &target.client()?, say).await,
+        Command::Findings(args) => findings::run(args, &target.client()?, say).await,
+        Command::Why => findings::why(&target.client()?, say).await,
         Command::Top => top::run(target, say).await,
         Command::Run(args) => conversation::run(args, target, say).await,
         Command::Generate(args) => generate::run(args, &target.client()?, say).await,

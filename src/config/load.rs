@@ -254,6 +254,9 @@ impl Layers {
             ConfigError::Value { from, key: bad.key, reason: bad.reason }
         })?;
         config.node.data_dir = expand("node.data_dir", &config.node.data_dir, home)?;
+        if let Some(file) = &mut config.hunter.webhook_file {
+            *file = expand("hunter.webhook_file", file, home)?;
+        }
         if let Some(file) = &mut config.node.passphrase_file {
             *file = expand("node.passphrase_file", file, home)?;
         }

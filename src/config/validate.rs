@@ -30,6 +30,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Bad> {
     supervisor(config)?;
     inference(config)?;
     telemetry(config)?;
+    within("hunter.every_ms", config.hunter.every_ms, 100..=3_600_000)?;
     within("preferences.subjects_max", config.preferences.subjects_max, 1..=1_000_000)?;
     within("preferences.custom_max", config.preferences.custom_max, 0..=1024)?;
     patterns(config)?;

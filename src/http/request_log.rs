@@ -272,6 +272,7 @@ mod tests {
                 gate_chain: nobody(&metrics),
                 envelope: nobody(&metrics),
                 audit: nobody(&metrics),
+                hunter: nobody(&metrics),
                 ledger: nobody(&metrics),
                 accounts: Default::default(),
                 inference: nobody(&metrics),

@@ -28,8 +28,8 @@ use crate::http::request_log::observe;
 use crate::http::server::PeerAddr;
 use crate::http::{
     actors, anthropic, audit, backends, body, chain, constitution, decisions, docs, envelope,
-    federation, gates, health, identity, inference, ledger, metrics, models, ollama, openai,
-    patterns, preferences, status, tlog, token, ui, ws,
+    federation, findings, gates, health, identity, inference, ledger, metrics, models, ollama,
+    openai, patterns, preferences, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -111,6 +111,7 @@ static INTERFACE: LazyLock<Interface> = LazyLock::new(|| {
         federation::routes(),
         chain::routes(),
         ledger::routes(),
+        findings::routes(),
     ]
     .into_iter()
     .flatten()

@@ -32,8 +32,8 @@ macro_rules! files {
 const INDEX: &str = include_str!("ui/index.html");
 
 /// What the page loads: names and texts.
-pub(super) const FILES: [(&str, &str); 14] = files![
-    "app.js" "actors.js" "health.js" "machines.js" "models.js" "node.js" "preact.js" "proof.js"
+pub(super) const FILES: [(&str, &str); 15] = files![
+    "app.js" "actors.js" "findings.js" "health.js" "machines.js" "models.js" "node.js" "preact.js" "proof.js"
     "record.js" "talk.js" "usage.js" "words.js" "style.css" "icon.svg"
 ];
 

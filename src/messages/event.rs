@@ -37,12 +37,14 @@ pub enum Topic {
     Patterns,
     /// Models that come, go and are found damaged.
     Models,
+    /// What the hunter finds.
+    Findings,
 }
 
 impl Topic {
     /// Every topic with the name that subscribers use. A topic needs a line here, an arm in
     /// [`Event::topic`], and [`Events::announce`] where its publisher is made.
-    pub const ALL: [(Self, &'static str); 7] = [
+    pub const ALL: [(Self, &'static str); 8] = [
         (Self::Actors, "actors"),
         (Self::Inference, "inference"),
         (Self::Envelopes, "envelopes"),
@@ -50,6 +52,7 @@ impl Topic {
         (Self::Consensus, "consensus"),
         (Self::Patterns, "patterns"),
         (Self::Models, "models"),
+        (Self::Findings, "findings"),
     ];
 
     /// The topic of this name.
@@ -81,6 +84,8 @@ pub enum Event {
     Model(ModelEvent),
     /// A pattern was learned, changed or let go.
     Pattern(PatternEvent),
+    /// The hunter found something, or it is over.
+    Finding(FindingEvent),
 }
 
 impl Event {
@@ -94,6 +99,7 @@ impl Event {
             Self::Consensus(_) => Topic::Consensus,
             Self::Model(_) => Topic::Models,
             Self::Pattern(_) => Topic::Patterns,
+            Self::Finding(_) => Topic::Findings,
         }
     }
 }
@@ -364,6 +370,21 @@ pub enum PatternEvent {
         /// `solo` if this node decided it alone.
         mode: &'static str,
     },
+}
+
+/// What became of a finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct FindingEvent {
+    /// `found` or `resolved`.
+    pub what: &'static str,
+    /// Its number.
+    pub id: u32,
+    /// That of the first which began at about the same time.
+    pub group: u32,
+    /// How soon somebody should look.
+    pub severity: bizra_hunter::FindingSeverity,
+    /// What is wrong.
+    pub summary: String,
 }
 
 /// An event as the subscribers of its topic receive it.

@@ -8,6 +8,7 @@ use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::Events;
 use crate::messages::gate_chain::GateChainMsg;
 use crate::messages::gossip::GossipMsg;
+use crate::messages::hunter::HunterMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
 use crate::messages::ledger::LedgerMsg;
@@ -45,6 +46,8 @@ pub struct Handles {
     pub pattern_memory: Addr<PatternMemoryMsg>,
     /// Learns how people like to be answered.
     pub preferences: Addr<PreferencesMsg>,
+    /// Notices what is wrong.
+    pub hunter: Addr<HunterMsg>,
     /// What happens in the node.
     pub events: Events,
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
-    audit, backend, consensus, envelope, gate_chain, gossip, http, identity, inference_router,
-    ledger, models, pattern_memory, preferences,
+    audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
+    inference_router, ledger, models, pattern_memory, preferences,
 };
 use crate::config;
 use crate::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
@@ -32,6 +32,7 @@ const NAMES: &[&str] = &[
     pattern_memory::NAME,
     models::NAME,
     preferences::NAME,
+    hunter::NAME,
     audit::NAME,
     http::NAME,
 ];

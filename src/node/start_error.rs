@@ -27,6 +27,9 @@ pub enum StartError {
     /// The store cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// The file with the URL of the webhook cannot be used.
+    #[error("hunter.webhook_file: {0}")]
+    Webhook(String),
     /// The audit record cannot be used.
     #[error(transparent)]
     Audit(#[from] AuditError),
@@ -118,6 +121,7 @@ impl StartError {
             Self::UnknownActor { name, .. } => Some(format!("supervisor.actors.{name}")),
             Self::Tls(error) => Some(tls_key(error).into()),
             Self::HalfTls { has, .. } => Some((*has).into()),
+            Self::Webhook(_) => Some("hunter.webhook_file".into()),
             Self::Plain(_) => Some("http.host".into()),
             Self::Server(error) => Some(error.key.clone()),
             Self::Passphrase(_) => Some("node.passphrase_file".into()),

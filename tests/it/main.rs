@@ -16,6 +16,7 @@ mod engines;
 mod federation;
 mod gates;
 mod http;
+mod hunter;
 mod identity;
 mod keys;
 mod layers;

@@ -7,17 +7,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use bizra_omega::adapters::p2p::{P2pError, P2pNetwork};
+use bizra_omega::adapters::store::Store;
 use bizra_omega::clock;
 use bizra_omega::config::Config;
 use bizra_omega::domain::bytes::from_hex;
 use bizra_omega::domain::digest::Digest;
 use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId};
-use bizra_omega::domain::gossip::roster::{MemberCard, Roster};
+use bizra_omega::domain::gossip::roster::{MemberCard, Roster, transport_key};
 use bizra_omega::domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel, WORK, WorkPiece, WorkRequest,
 };
 use bizra_omega::domain::identity::{KeyUse, NodeKey};
 use bizra_omega::domain::inference::request::RawRequest;
+use bizra_omega::domain::ledger::{LOCAL, Posting, Usage, member_account};
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -39,6 +41,7 @@ fn config(dir: &Path, host: IpAddr) -> Config {
     let mut config = live::config(dir);
     config.gossip.host = host;
     config.gossip.port = 0;
+    config.hunter.every_ms = 1000;
     config
 }
 
@@ -571,4 +574,47 @@ async fn members_sign_what_they_had_of_each_other_and_budgets_hold_on_both_sides
     assert_eq!(laptop.client.post("/identity/generate", &json!({})).await.0, 200);
     let (status, refused) = laptop.ask(body).await;
     assert!(status == 503 && refused.to_string().contains("has spent"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_takes_and_does_not_give_is_pointed_out_and_still_served() {
+    let (giver, taker) = tokio::join!(machine(62, true), machine(63, true));
+    assert_eq!(taker.join(&giver.invite(1).await).await.0, 200);
+    taker
+        .bizra(
+            0,
+            &[
+                "keys",
+                "create",
+                "nothing",
+                "--member",
+                &giver.node_id().await,
+                "--tokens-per-day",
+                "0",
+            ],
+        )
+        .await;
+    let key = transport_key(giver.peers().await[0]["peer_id"].as_str().unwrap()).unwrap();
+    // Weeks of work.
+    let (stopped, usage) = (giver.stop().await, Usage::of_request(2_000_000, 0, 0, Duration::ZERO));
+    let debit = Posting {
+        day: 1,
+        account: member_account(key.node_id()),
+        machine: LOCAL.into(),
+        model: "story".into(),
+        usage,
+    };
+    Store::open(stopped.0.path(), 0).unwrap().charge(debit).await.unwrap();
+    let giver = chain::start(stopped).await;
+    let both_ask = async || {
+        tokio::join!(giver.ask(json!({ "tier": "pool" })), taker.ask(json!({ "tier": "pool" })));
+    };
+    for signal in ["takes_more", "declines"] {
+        let finding = crate::hunter::found(&giver.client, signal, both_ask).await;
+        assert!(
+            finding["summary"].as_str().unwrap().contains(&taker.node_id().await[..8]),
+            "{finding}"
+        );
+    }
+    assert_eq!(taker.ask(json!({ "tier": "pool" })).await.1["tier"], "Pool");
 }

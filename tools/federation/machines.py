@@ -12,10 +12,13 @@ the first, until it is found out. That takes llama-server.
 With --routers there are three, two of them behind routers of their own that translate addresses, so that these two
 speak through the third.
 
+With --consensus they found the federation and decide on patterns through cuts, deaths and an old disk.
+
 Prints how long each step took; fails when one takes longer than its limit.
 """
 
 import argparse
+import concurrent.futures
 import json
 import os
 import pathlib
@@ -154,10 +157,72 @@ exec {shlex.quote(str(server))} "${{words[@]}}"
     print(f"the honest one: {good['checked_answers']} answers checked, all its own", flush=True)
 
 
+def decide(machines, folder):
+    """No two of them may ever hold different blocks, and nobody may be accused."""
+    first, tolerated = machines[0], (len(machines) - 1) // 3
+    for machine in machines:
+        machine.say("genesis", "found", "test")
+        time.sleep(0.6)
+    until("it is founded", 15, lambda: all(it.say("vote")["federation"] for it in machines))
+
+    def propose(machine=first):
+        began, pattern = time.monotonic(), folder / "pattern.json"
+        fields = {"pattern_id": str(began), "pattern_embedding": [1], "confidence": 1, "source_node": "0" * 32}
+        pattern.write_text(json.dumps(fields | {"content": "Ask before you act."}))
+        assert machine.say("federation", "propose", str(pattern))["mode"] == "federated"
+        return time.monotonic() - began
+
+    def finality(what):
+        times = sorted(propose() * 1000 for _ in range(6 * len(machines)))
+        print(f"finality {what}, with the start of bizra: {times[len(times) // 2]:.0f} ms, at most {times[-1]:.0f}", flush=True)
+
+    finality("with all")
+    with concurrent.futures.ThreadPoolExecutor() as threads:
+        for seconds in (1, 3, 7, 12, 20):
+            run("ip", "-n", SWITCHES, "link", "set", "cable", "down")
+            proposed = threads.submit(propose)
+            time.sleep(seconds)
+            assert not proposed.done(), "neither side has a quorum"
+            run("ip", "-n", SWITCHES, "link", "set", "cable", "up")
+            until(f"a decision after a cut of {seconds} s", 15, proposed.done)
+            proposed.result()
+        old = machines[-1]
+        old.kill()
+        disk = {file: file.read_bytes() for name in ("node.redb", "last-vote-*") for file in old.data.glob(name)}
+        old.start()
+        for turn in range(12):
+            victim, proposed = machines[1 + turn % (len(machines) - 1)], threads.submit(propose)
+            time.sleep(0.01 + turn * 0.005)
+            victim.kill()
+            proposed.result()
+            victim.start()
+    for machine in machines[-tolerated:]:
+        machine.kill()
+    finality(f"without {tolerated}")
+    for file, content in disk.items():
+        file.write_bytes(content)
+    for machine in machines[-tolerated:]:
+        machine.start()
+    for machine in machines[1 : 1 + tolerated]:
+        machine.kill()
+    until("a decision that needs the one with an old disk", 30, propose)
+    for machine in machines[1 : 1 + tolerated]:
+        machine.start()
+    until("all have all blocks", 30, lambda: len({it.say("vote", check=False).get("height") for it in machines}) == 1)
+    heads = set()
+    for machine in machines:
+        chain = run("ip", "netns", "exec", machine.name, machine.programs / "bizra", "--data-dir", machine.data, "block", "export")
+        (folder / "chain").write_text(chain.stdout)
+        heads.add(machine.say("block", "verify", str(folder / "chain"))["head"])
+        assert not any(it["evidence"] for it in machine.say("vote")["validators"])
+    assert len(heads) == 1, heads
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, default=7)
     parser.add_argument("--routers", action="store_true")
+    parser.add_argument("--consensus", action="store_true")
     parser.add_argument("--programs", type=pathlib.Path, default=ROOT / "target/debug")
     parser.add_argument("--model", type=pathlib.Path)
     parser.add_argument("--lie", type=pathlib.Path)
@@ -196,6 +261,9 @@ def main():
         everybody = lambda: all(it.alive() == count - 1 for it in machines)
         until("everybody sees everybody", 30 if options.routers else 15, everybody)
 
+        if options.consensus:
+            decide(machines, folder)
+            return
         if options.model:
             find_liar(machines[0], machines[2], machines[3], options.model, options.lie.resolve(), options.server)
             return

@@ -2,6 +2,7 @@
 import { html, render, useEffect, useRef, useState } from "./preact.js";
 import { enter, isLetIn, question, useNode } from "./node.js";
 import { Actors } from "./actors.js";
+import { useFindings } from "./findings.js";
 import { COLOURS, Health } from "./health.js";
 import { Machines } from "./machines.js";
 import { Models } from "./models.js";
@@ -58,6 +59,7 @@ function App() {
   const isIn = isLetIn.use();
   // A node that cannot serve says why with the keys of one that can.
   const { data, error } = useNode("/api/v1/health", 2, "actors");
+  const findings = useFindings();
   const health = error ? error.body : data;
   useEffect(() => {
     enter();
@@ -73,11 +75,11 @@ function App() {
         ${Object.keys(VIEWS).filter((it) => it !== "health").map((it) => html`<a href="#${it}" aria-current=${it === view ? "page" : null}>${it}</a>`)}
       </nav>
       <a class="status" href="#health" aria-current=${view === "health" ? "page" : null}>
-        <${Dot} state=${error && !health ? "bad" : COLOURS[health?.status] ?? ""} />${error && !health ? "no answer" : health?.status}
+        <${Dot} state=${error && !health ? "bad" : COLOURS[health?.status] ?? ""} />${error && !health ? "no answer" : health?.status}${findings.length > 0 && `, ${findings.length} to look at`}
       </a>
     </header>
     <main class=${view}>
-      ${isIn && html`<${VIEWS[view]} health=${health} />`}
+      ${isIn && html`<${VIEWS[view]} health=${health} findings=${findings} />`}
       ${isIn === false && html`<section class="empty"><h1>This node asks for its token</h1><p class="actions"><button class="main" onClick=${enter}>Enter it</button></p></section>`}
     </main>
     <${ProofDialog} />

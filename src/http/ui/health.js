@@ -1,5 +1,6 @@
 // How the node is, why, and what to do about it.
 import { html } from "./preact.js";
+import { Finding } from "./findings.js";
 import { useNode } from "./node.js";
 import { Dot, Facts, size, span } from "./words.js";
 
@@ -20,12 +21,12 @@ function problems(health, status) {
   return found;
 }
 
-export function Health({ health }) {
+export function Health({ health, findings }) {
   const { data: status } = useNode("/api/v1/status", 5, "actors");
   const found = health ? problems(health, status) : [];
   return html`<section>
-    <h1><${Dot} state=${COLOURS[health?.status] ?? ""} />${{ healthy: "All is well", degraded: "Something does not work", unhealthy: "The node cannot serve" }[health?.status]}</h1>
-    <ul>${found.map(([reason, remedy]) => html`<li class="row"><div><strong>${reason}</strong><p>${remedy}</p></div></li>`)}</ul>
+    <h1><${Dot} state=${COLOURS[health?.status] ?? ""} />${{ healthy: findings.length ? "The node serves" : "All is well", degraded: "Something does not work", unhealthy: "The node cannot serve" }[health?.status]}</h1>
+    <ul>${found.map(([reason, remedy]) => html`<li class="row"><div><strong>${reason}</strong><p>${remedy}</p></div></li>`)}${findings.map(Finding)}</ul>
     ${status && html`<${Facts} of=${[
       ["Version", status.version],
       ["Up for", span(status.uptime_seconds)],

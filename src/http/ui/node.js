@@ -127,7 +127,7 @@ function connect() {
   if (token.get()) protocols.push(`bizra.bearer.${token.get()}`);
   const socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
   socket.onopen = () => {
-    for (const topic of ["actors", "envelopes", "models", "federation"]) {
+    for (const topic of ["actors", "envelopes", "models", "federation", "consensus", "findings"]) {
       socket.send(JSON.stringify({ type: "subscribe", topic }));
     }
   };

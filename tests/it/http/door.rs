@@ -98,6 +98,7 @@ pub(crate) fn handles(metrics: &Metrics) -> Handles {
         identity: nobody("identity", metrics),
         gate_chain: nobody("gate-chain", metrics),
         envelope: nobody("envelope", metrics),
+        hunter: nobody("hunter", metrics),
         ledger: nobody("ledger", metrics),
         accounts: Default::default(),
         audit: scribe(),

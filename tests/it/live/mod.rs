@@ -21,6 +21,8 @@ pub(crate) fn config(data_dir: &Path) -> Config {
     config.http.drain_seconds = 0;
     config.log.format = LogFormat::Text;
     config.chaos.enabled = true;
+    // Its questions would be among the messages that tests count.
+    config.hunter.every_ms = 3_600_000;
     config.supervisor.max_restarts = 1_000_000;
     config.supervisor.group_max_restarts = 1_000_000;
     config.supervisor.backoff_max_ms = 50;

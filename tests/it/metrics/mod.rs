@@ -82,6 +82,12 @@ async fn every_family_moves_when_what_it_counts_happens() {
 
     let text = house.text(OPEN_METRICS).await.1;
     shipped_files_ask_for_what_there_is(&[&text, &of_an_actor, &on_a_full_disk]);
+    let collector = include_str!("../../../src/actors/hunter/collector.rs");
+    for name in
+        collector.split('"').skip(1).step_by(2).filter(|it| it.contains('_') && !it.contains('{'))
+    {
+        assert!(text.contains(name), "the hunter reads {name}, which is no metric");
+    }
     let known = families(&text);
     let moved: BTreeSet<_> = seen.iter().filter_map(|sample| family(&known, sample)).collect();
     let standing: BTreeSet<_> = STANDING.iter().map(|(family, _)| *family).collect();

@@ -59,13 +59,13 @@ impl Machine {
         format!("/federation/proposals/{}", decided["proposal_id"].as_str().unwrap())
     }
 
-    async fn stop(self) -> (TempDir, IpAddr) {
+    pub(super) async fn stop(self) -> (TempDir, IpAddr) {
         self.node.shutdown().await;
         (self.dir, self.host)
     }
 }
 
-async fn start((dir, host): (TempDir, IpAddr)) -> Machine {
+pub(super) async fn start((dir, host): (TempDir, IpAddr)) -> Machine {
     let mut config = config(dir.path(), host);
     config.gossip.witness_seconds = 0;
     config.gates.constitution = Some(dir.path().join("constitution.toml")).filter(|it| it.exists());
@@ -281,6 +281,9 @@ async fn a_validator_that_lies_is_found_out_and_can_neither_stop_nor_remove_the_
         assert_eq!(machine.bizra(0, &["vote"]).await.matches("voted twice").count(), 1);
     }
     all[0].elevate("in-spite-of-it").await;
+    for signal in ["equivocation", "member_away"] {
+        crate::hunter::found(&all[0].client, signal, async || ()).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -164,6 +164,8 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
     assert_eq!(liar["evidence"]["payload"]["text"], OTHER_TEXT, "{liar}");
     assert!(liar["note"].as_str().unwrap().contains("bizra forgive"), "{liar}");
     assert_eq!(liar["score"], 0.0, "{liar}");
+    let finding = crate::hunter::found(&host.client, "foreign_answers", async || ()).await;
+    assert!(finding["subject"].as_str().unwrap().contains(&ids[2][..8]), "{finding}");
     let (_, status) = honest.client.get("/federation/status").await;
     let honest_id = status["node_id"].as_str().unwrap().to_owned();
     let is_checked = |peers: &[Value]| {

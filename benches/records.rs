@@ -1,0 +1,235 @@
+//! What the books and the transparency log cost an answer, and how they grow. An argument chooses one of: charges,
+//! keys, shares, log.
+
+#![expect(clippy::print_stdout, reason = "it prints what it measured")]
+
+use std::hint::black_box;
+use std::time::{Duration, Instant};
+
+use axum::Router;
+use axum::routing::{get, post};
+use bizra_omega::adapters::store::Store;
+use bizra_omega::config::Config;
+use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId};
+use bizra_omega::domain::inference::Tier;
+use bizra_omega::domain::inference::admission::{Admission, AdmissionRules};
+use bizra_omega::domain::inference::fairness::FairShares;
+use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
+use bizra_omega::domain::inference::route::{self, BackendLoad, Offer, RouteStep};
+use bizra_omega::domain::ledger::{Demand, KeyTerms, LOCAL, Usage};
+use bizra_omega::domain::rate::ClientAddr;
+use bizra_omega::domain::tlog::Tree;
+use bizra_omega::messages::addr::Deadline;
+use bizra_omega::messages::handles::Handles;
+use bizra_omega::{clock, node};
+use futures_util::future::join_all;
+use redb::{Database, TableDefinition};
+
+const KEYS: usize = 1000;
+const ANSWER: &str = "data: {\"choices\":[{\"delta\":{\"content\":\"Good morning.\"},\"finish_reason\":\"stop\"}]}\n\ndata: [DONE]\n\n";
+
+fn wait() -> Deadline {
+    Deadline::after(Duration::from_secs(60))
+}
+
+fn median(mut all: Vec<f64>) -> f64 {
+    all.sort_by(f64::total_cmp);
+    all[all.len() / 2]
+}
+
+fn microseconds(work: impl FnOnce()) -> f64 {
+    let began = Instant::now();
+    work();
+    began.elapsed().as_secs_f64() * 1e6
+}
+
+fn request(words: usize) -> bizra_omega::domain::inference::InferenceRequest {
+    let raw = RawRequest {
+        prompt: "Say hello. ".repeat(1 + words),
+        model: Some("m".into()),
+        ..RawRequest::default()
+    };
+    raw.validate(&RequestLimits::default()).unwrap()
+}
+
+/// Seals envelopes with and without a reservation and a charge, in turns.
+async fn charges(node: &Handles, keys: &[ClientAddr]) {
+    let seal = async |is_paid: bool| {
+        let number = getrandom::u64().unwrap();
+        let bill = is_paid.then(|| {
+            let hold = node.accounts.reserve(
+                keys[number as usize % KEYS],
+                Demand { model: None, input_max: 9, output_max: 9 },
+            );
+            Box::new(hold.unwrap().bill(LOCAL, "m", Usage::of_request(9, 0, 9, Duration::ZERO)))
+        });
+        let draft = EnvelopeDraft {
+            id: EnvelopeId(u128::from(number).to_le_bytes()),
+            timestamp_ms: clock::now_ms(),
+            ttl_s: 60,
+            audience: None,
+            provenance: Vec::new(),
+            constitution: [0; 32].into(),
+            gates: None,
+            payload: "Good morning.".into(),
+        };
+        node.envelope.create(wait(), Box::new(draft), bill).await.unwrap().unwrap();
+    };
+    for (callers, turns) in [(1, 4000), (64, 200)] {
+        let mut times = [Vec::new(), Vec::new()];
+        for turn in 0..turns {
+            let began = Instant::now();
+            join_all((0..callers).map(|_| seal(turn % 2 == 1))).await;
+            times[turn % 2].push(began.elapsed().as_secs_f64() * 1e6 / f64::from(callers));
+        }
+        let [free, paid] = times.map(median);
+        println!("{callers} callers: an envelope takes {free:.0} us, with its charge {paid:.0} us");
+    }
+}
+
+async fn many_keys(node: &Handles, keys: &[ClientAddr]) {
+    let caller = async |first: usize| {
+        let mut tokens = vec![0; KEYS];
+        for number in (first..100_000).step_by(64) {
+            let (key, request) = (number % KEYS, Box::new(request(number % 7)));
+            let answer = node
+                .inference
+                .generate(wait(), number.to_string(), keys[key], request, None, None)
+                .await;
+            let generated = answer.unwrap().unwrap().generated;
+            tokens[key] += (generated.prompt_tokens + generated.completion_tokens) as u64;
+        }
+        tokens
+    };
+    let (began, seen) = (Instant::now(), join_all((0..64).map(|it| caller(it))).await);
+    let report = node.ledger.usage(wait(), 2).await.unwrap().unwrap();
+    assert!(report.balanced && report.usage.len() == KEYS);
+    for line in &report.usage {
+        let key: usize = line.account["key:".len()..].parse().unwrap();
+        assert_eq!(
+            (line.usage.requests, line.usage.tokens()),
+            (100, seen.iter().map(|it| it[key]).sum())
+        );
+    }
+    println!(
+        "100000 answers for {KEYS} keys in {:.0?}: the books have what the callers saw, to the token",
+        began.elapsed()
+    );
+}
+
+/// A thousand requests of as many clients: each is routed, waits, and is let in by its share.
+fn shares() {
+    for count in [10, 100, 1000] {
+        let door = |_| Admission::new(AdmissionRules { parallel: 1, waiting_max: 1000 });
+        let (mut doors, mut shares): (Vec<_>, _) =
+            ((0..count).map(door).collect(), FairShares::default());
+        let standing =
+            BackendLoad { is_shut: false, load: 0.0, first_token: None, has_cached_prefix: false };
+        let mut offers =
+            vec![
+                Offer { tier: Tier::Local, models: Vec::new(), standing, is_last_resort: false };
+                count
+            ];
+        let (complexity, mut placed) = (request(0).complexity, Vec::new());
+        let took = microseconds(|| {
+            for turn in 0..1000 {
+                let RouteStep::Try(at) =
+                    route::plan(Some(Tier::Local), None, complexity, &offers, turn).unwrap()[0]
+                else {
+                    continue;
+                };
+                doors[at].enter(ClientAddr::V6(turn as u64), Duration::MAX);
+                offers[at].standing.load = doors[at].load();
+                placed.push((ClientAddr::V6(turn as u64), at));
+            }
+            for (client, at) in placed {
+                shares.note(client, at, 1.0);
+                black_box(doors[at].leave(None, &shares));
+            }
+        });
+        println!("1000 requests over {count} backends: {:.1} ms", took / 1000.0);
+    }
+}
+
+/// The tree is written directly, since ten million envelopes would take hours. What the hashes are costs nothing.
+fn log() {
+    let tree = TableDefinition::<(u8, u64), &[u8; 32]>::new("log_tree");
+    for size in [10_000, 100_000, 1_000_000, 10_000_000_u64] {
+        let dir = tempfile::tempdir().unwrap();
+        drop(Store::open(dir.path(), 0).unwrap());
+        let db = Database::open(dir.path().join("node.redb")).unwrap();
+        let append = |entries: std::ops::Range<u64>| {
+            let mut write = db.begin_write().unwrap();
+            write.set_quick_repair(true);
+            write
+                .open_table(TableDefinition::<u8, u64>::new("envelope"))
+                .unwrap()
+                .insert(0, entries.end)
+                .unwrap();
+            for level in
+                (0..4_u8).filter(|level| entries.start >> (8 * level) < entries.end >> (8 * level))
+            {
+                let mut table = write.open_table(tree).unwrap();
+                (entries.start >> (8 * level)..entries.end >> (8 * level))
+                    .for_each(|at| drop(table.insert((level, at), &[1; 32]).unwrap()));
+            }
+            write.commit().unwrap();
+        };
+        append(0..size);
+        let added = (size..size + 301)
+            .map(|at| microseconds(|| append(at..at + 1)) - microseconds(|| append(at..at)));
+        let added = median(added.collect());
+        drop(db);
+        let store = Store::open(dir.path(), 0).unwrap();
+        let prove = |index| {
+            Tree::new(size, |tile| store.tile(tile, false).map(Option::unwrap))
+                .inclusion(index)
+                .unwrap()
+        };
+        let proof = median(
+            (0..501).map(|at| microseconds(|| drop(black_box(prove(at * (size / 501)))))).collect(),
+        );
+        println!(
+            "{size} entries: one more adds {added:.0} us to a commit, a proof takes {proof:.0} us"
+        );
+    }
+}
+
+#[tokio::main]
+async fn main() {
+    let chosen = std::env::args().nth(1).filter(|it| !it.starts_with('-'));
+    let is_chosen = |name| chosen.as_ref().is_none_or(|it| it == name);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let server =
+        format!("name = 'mock'\nparallel = 64\nurl = 'http://{}'", listener.local_addr().unwrap());
+    let answer = post(async |_: String| ([("content-type", "text/event-stream")], ANSWER));
+    let routes = Router::new()
+        .route("/v1/models", get(r#"{"data":[{"id":"m"}]}"#))
+        .route("/v1/chat/completions", answer);
+    tokio::spawn(axum::serve(listener, routes).into_future());
+    let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
+    (config.node.data_dir, config.inference.openai) =
+        (dir.path().to_owned(), vec![toml::from_str(&server).unwrap()]);
+    let node = node::start_embedded(config).await.unwrap();
+    let mut keys = Vec::new();
+    for name in 0..KEYS {
+        let terms = KeyTerms { tokens_per_day: Some(1 << 30), ..KeyTerms::default() };
+        let made = node
+            .handles()
+            .ledger
+            .create_key(wait(), name.to_string(), terms)
+            .await
+            .unwrap()
+            .unwrap();
+        keys.push(node.handles().accounts.identify(made.secret.unwrap().as_bytes()).unwrap());
+    }
+    if is_chosen("keys") {
+        many_keys(node.handles(), &keys).await;
+    }
+    if is_chosen("charges") {
+        charges(node.handles(), &keys).await;
+    }
+    node.shutdown().await;
+    is_chosen("shares").then(shares);
+    is_chosen("log").then(log);
+}

@@ -1,0 +1,105 @@
+//! Everything that went wrong of late, also what was too little for a finding.
+
+use std::collections::VecDeque;
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use crate::{Finding, Reading, Signal, with_note};
+
+const TROUBLES_MAX: usize = 512;
+/// Troubles with no more looks between them belong together.
+const GAP_LOOKS: u64 = 6;
+
+/// One link in the chain of a failure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct Symptom {
+    /// When it was first seen, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The kind of series.
+    pub signal: Signal,
+    /// What happened.
+    pub summary: String,
+}
+
+#[derive(Debug)]
+struct Trouble {
+    first_ms: u64,
+    last_ms: u64,
+    /// The first one, with the sum of all.
+    reading: Reading,
+}
+
+/// By when they were last seen.
+#[derive(Debug, Default)]
+pub(crate) struct Timeline(VecDeque<Trouble>);
+
+/// What went wrong, if anything did.
+fn sentence(Reading { signal, subject, value, note, .. }: &Reading) -> Option<String> {
+    let times = || if *value == 1.0 { "once".to_owned() } else { format!("{value} times") };
+    let sentence = match signal {
+        _ if *value < 1.0 => return None,
+        Signal::Restarts => format!("{subject} failed {}.", times()),
+        Signal::ActorDown => format!("{subject} was down."),
+        Signal::BackendFailures => format!("{subject} gave no answer {}.", times()),
+        Signal::Mailbox => format!("The mailbox of {subject} was full."),
+        Signal::Shed => format!("The queue of {subject} had no room {}.", times()),
+        Signal::Errors => format!("Callers got an error {}.", times()),
+        _ => return None,
+    };
+    Some(with_note(sentence, note.as_deref()))
+}
+
+impl Timeline {
+    pub(crate) fn note(&mut self, now_ms: u64, every_ms: u64, reading: &Reading) {
+        if sentence(reading).is_none() {
+            return;
+        }
+        let goes_on = |it: &Trouble| {
+            (it.reading.signal, &it.reading.subject) == (reading.signal, &reading.subject)
+                && now_ms.abs_diff(it.last_ms) <= GAP_LOOKS * every_ms
+        };
+        let (first_ms, reading) =
+            match self.0.iter().rposition(goes_on).and_then(|at| self.0.remove(at)) {
+                Some(known) => (
+                    known.first_ms,
+                    Reading { value: known.reading.value + reading.value, ..known.reading },
+                ),
+                None => (now_ms, reading.clone()),
+            };
+        if self.0.len() == TROUBLES_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(Trouble { first_ms, last_ms: now_ms, reading });
+    }
+
+    /// The last troubles that hang together in time, and the findings that were open meanwhile.
+    pub(crate) fn last_episode(&self, findings: &[Finding], every_ms: u64) -> Vec<Symptom> {
+        let Some(end_ms) = self.0.back().map(|last| last.last_ms) else { return Vec::new() };
+        let (mut start_ms, mut chain) = (end_ms, Vec::new());
+        for Trouble { first_ms, last_ms, reading } in self.0.iter().rev() {
+            if last_ms + GAP_LOOKS * every_ms < start_ms {
+                break;
+            }
+            start_ms = start_ms.min(*first_ms);
+            chain.extend(sentence(reading).map(|summary| Symptom {
+                at_ms: *first_ms,
+                signal: reading.signal,
+                summary,
+            }));
+        }
+        let told: Vec<_> = chain.iter().map(|it| it.signal).collect();
+        let open = findings.iter().filter(|it| {
+            it.since_ms <= end_ms && it.resolved_ms.is_none_or(|at_ms| at_ms >= start_ms)
+        });
+        let open = open.filter(|it| it.signal < Signal::Errors && !told.contains(&it.signal));
+        chain.extend(open.map(|it| Symptom {
+            at_ms: it.since_ms,
+            signal: it.signal,
+            summary: it.summary.clone(),
+        }));
+        // A cause may be noticed later than what it leads to.
+        chain.sort_by_key(|it| (it.signal, it.at_ms));
+        chain
+    }
+}

@@ -1,0 +1,149 @@
+//! Days of made-up readings. `tools/hunter/incidents.py` does the same to real nodes.
+
+use std::f64::consts::TAU;
+
+use bizra_hunter::{Finding, Hunter, Reading, Signal, Silenced};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+const EVERY_MS: u64 = 10_000;
+const HOUR: u64 = 360;
+const DAY: u64 = 24 * HOUR;
+
+/// A small team's node: busy at noon and nearly idle at night, slower under load, with outliers, a deployment every
+/// eight hours and a new user every six.
+fn ordinary(look: u64, random: &mut StdRng) -> Vec<Reading> {
+    let load = 0.52 - 0.48 * (TAU * look as f64 / DAY as f64).cos();
+    let mut of = |count: f64, chance: f64| {
+        (0..count as u32).filter(|_| random.random_bool(chance)).count() as f64
+    };
+    let users: Vec<f64> = (0..2 + look / (6 * HOUR)).map(|_| of(20.0, 0.2 * load)).collect();
+    let (total, is_deployed) = (users.iter().sum(), look % (8 * HOUR) == HOUR);
+    let failed = if is_deployed { total } else { of(total, 0.005) };
+    let share = |signal, subject: &str, value, total| Reading {
+        total,
+        ..Reading::new(signal, subject, value)
+    };
+    let mut readings = vec![
+        share(Signal::Errors, "", failed, total),
+        share(Signal::BackendFailures, "edge", failed, total),
+        share(Signal::Refusals, "", of(total, 0.02), total),
+        Reading::new(Signal::Restarts, "edge", is_deployed.into()),
+        Reading::new(Signal::Queue, "edge", of(total, 0.1)),
+        Reading::new(Signal::Silence, "", total),
+    ];
+    for (user, asked) in users.into_iter().enumerate().filter(|(_, asked)| *asked > 0.0) {
+        readings.push(Reading::new(Signal::Flood, user.to_string(), asked));
+        readings.push(share(Signal::Abandoned, &user.to_string(), of(asked, 0.05), asked));
+    }
+    let mut noise = |width: f64| {
+        let outlier = if random.random_bool(0.01) { 6.0 } else { 1.0 };
+        (outlier * width * (0..3).map(|_| random.random_range(-1.0..1.0)).sum::<f64>()).exp()
+    };
+    readings.push(Reading::new(Signal::Memory, "engine", 1e9 * (1.0 + 0.2 * load) * noise(0.01)));
+    if total > 0.0 {
+        readings.push(Reading::new(
+            Signal::FirstToken,
+            "edge",
+            0.4 * (1.0 + 0.5 * load) * noise(0.3),
+        ));
+        readings.push(Reading::new(
+            Signal::TokenRate,
+            "edge",
+            40.0 / (1.0 + 0.3 * load) * noise(0.1),
+        ));
+    }
+    readings
+}
+
+/// The news of these looks, with the readings changed by `incident`.
+fn news(
+    seed: u64,
+    looks: std::ops::Range<u64>,
+    incident: impl Fn(u64, &mut Reading),
+) -> Vec<Finding> {
+    let (mut hunter, mut random) = (Hunter::new(EVERY_MS, Vec::new()), StdRng::seed_from_u64(seed));
+    let look = |look| {
+        let mut readings = ordinary(look, &mut random);
+        readings.iter_mut().for_each(|reading| incident(look, reading));
+        hunter.look(look * EVERY_MS, readings)
+    };
+    looks.flat_map(look).collect()
+}
+
+#[test]
+fn an_ordinary_day_has_one_false_finding_at_most_whenever_it_begins() {
+    for seed in (0..24).step_by(3) {
+        let news = news(seed, seed * HOUR..seed * HOUR + DAY, |_, _| {});
+        let found: Vec<_> = news.iter().filter(|it| !it.is_closed).map(|it| &it.summary).collect();
+        assert!(found.len() <= 1, "seed {seed}: {found:#?}");
+    }
+}
+
+#[test]
+fn shifts_spikes_drifts_bursts_and_silence_are_found_once_and_resolve() {
+    type Change = fn(f64, &Reading) -> f64;
+    let incidents: [(Signal, u64, Change); 7] = [
+        (Signal::FirstToken, 12, |_, it| it.value * 3.0),
+        (Signal::FirstToken, 3, |_, it| it.value * 30.0),
+        (Signal::TokenRate, 12, |_, it| it.value / 2.0),
+        (Signal::Memory, 3 * HOUR, |looks, it| it.value * (1.0 + looks / 1440.0)),
+        (Signal::Restarts, 13, |looks, _| (looks % 6.0 == 0.0).into()),
+        (Signal::Errors, 6, |_, it| (it.total / 4.0).ceil()),
+        (Signal::Silence, 8, |_, _| 0.0),
+    ];
+    for (signal, looks, change) in incidents {
+        let during = DAY / 2..DAY / 2 + looks;
+        let news = news(1, 0..during.end + HOUR, |look, reading| {
+            if reading.signal == signal && during.contains(&look) {
+                reading.value = change((look - during.start) as f64, reading);
+            }
+        });
+        let told: Vec<_> = news.iter().map(|it| (it.signal, it.is_closed)).collect();
+        assert_eq!(told, [(signal, false), (signal, true)]);
+        assert!(during.contains(&(news[0].since_ms / EVERY_MS)), "{signal:?}");
+    }
+}
+
+#[test]
+fn what_flaps_is_told_once_and_a_silence_holds_until_its_time() {
+    let mut hunter = Hunter::new(1, Vec::new());
+    let told = |hunter: &mut Hunter, looks: std::ops::Range<u64>, period: u64| -> usize {
+        let reading =
+            |look| vec![Reading::new(Signal::ActorDown, "edge", (look % period < 10).into())];
+        looks.map(|look| hunter.look(look, reading(look)).len()).sum()
+    };
+    assert_eq!(told(&mut hunter, 0..200, 40), 1);
+    hunter.silence(1, Silenced { reason: "known".into(), until_ms: 1005 }).unwrap();
+    let mut hunter = Hunter::new(1, hunter.findings().to_vec());
+    assert_eq!((told(&mut hunter, 200..1005, 200), told(&mut hunter, 1005..1010, 200)), (0, 1));
+}
+
+#[test]
+fn nonsense_and_endless_subjects_are_counted_and_hide_nothing() {
+    let mut hunter = Hunter::new(1, Vec::new());
+    let nonsense = [f64::NAN, f64::INFINITY, -1.0].map(|it| Reading::new(Signal::Clock, "a", it));
+    let many = (0..6000).map(|it| Reading::new(Signal::FeedbackBurst, it.to_string(), 100.0));
+    let news = hunter
+        .look(0, many.chain(nonsense).chain([Reading::new(Signal::DiskFull, "", 1.0)]).collect());
+    assert_eq!((hunter.dropped(), hunter.series(), news.len()), (1003, 5001, 9));
+    assert!(news[0].signal == Signal::DiskFull && news.iter().all(|it| it.group == 1));
+}
+
+#[test]
+fn why_tells_the_last_failure_from_its_cause_on() {
+    let mut hunter = Hunter::new(1, Vec::new());
+    let one = |signal| Reading::new(signal, "edge", 1.0);
+    hunter.look(0, vec![one(Signal::Mailbox)]);
+    hunter.look(100, vec![one(Signal::Errors), one(Signal::Restarts)]);
+    hunter.look(104, vec![one(Signal::Errors), one(Signal::Shed)]);
+    let chain: Vec<_> = hunter.why().into_iter().map(|it| it.summary).collect();
+    assert_eq!(
+        chain,
+        [
+            "edge failed once.",
+            "The queue of edge had no room once.",
+            "Callers got an error 2 times."
+        ]
+    );
+}

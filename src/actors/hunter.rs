@@ -1,0 +1,188 @@
+//! Looks at the node every few seconds and tells what it finds. The rules are in the crate `bizra-hunter`.
+//!
+//! Findings and silences survive a restart. What is usual is learned anew, within five minutes of use.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_hunter::{Finding, Hunter};
+use serde_json::json;
+use tokio::sync::{Mutex, mpsc};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{info, warn};
+
+use crate::actor::{Actor, Failure, MessageContext, run_blocking};
+use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
+use crate::adapters::webhook::Webhook;
+use crate::clock;
+use crate::messages::event::{Event, FindingEvent};
+use crate::messages::hunter::{FindingList, HunterMsg};
+
+use collector::Collector;
+pub use collector::HunterSources;
+
+mod collector;
+mod scrape;
+
+/// The actor's name.
+pub const NAME: &str = "hunter";
+
+const ROW: &str = "findings";
+/// Posts that wait for a webhook that is down, and how often each is tried.
+const POSTS_MAX: usize = 32;
+const TRIES: u32 = 5;
+
+/// The hunter.
+#[derive(Clone, Debug)]
+pub struct HunterActor {
+    /// What it looks at.
+    pub sources: HunterSources,
+    /// Time between two looks, in milliseconds.
+    pub every_ms: u64,
+    /// Keeps the findings.
+    pub store: Arc<Store>,
+    /// Is told of them.
+    pub webhook: Option<Webhook>,
+}
+
+/// What one incarnation has.
+#[derive(Debug)]
+pub struct HunterState {
+    hunt: Arc<Mutex<Hunt>>,
+    looking: AbortOnDropHandle<()>,
+    _posting: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+struct Hunt {
+    hunter: Hunter,
+    on_disk: Vec<Finding>,
+    missed_events: u64,
+}
+
+impl Hunt {
+    async fn save(&mut self, store: &Store) -> Result<(), StoreError> {
+        if self.on_disk != self.hunter.findings() {
+            let mut batch = RowBatch::default();
+            batch.put(RowTable::Findings, ROW, &self.hunter.findings());
+            store.write_rows(batch).await?;
+            self.on_disk = self.hunter.findings().to_vec();
+        }
+        Ok(())
+    }
+}
+
+impl Actor for HunterActor {
+    type Msg = HunterMsg;
+    type State = HunterState;
+
+    async fn start(&self) -> Result<HunterState, Failure> {
+        // It is needed most when the store is not well.
+        let kept = self.store.run_blocking(|store| store.row(RowTable::Findings, ROW)).await;
+        let on_disk: Vec<Finding> = kept.ok().flatten().unwrap_or_default();
+        let hunter = Hunter::new(self.every_ms, on_disk.clone());
+        let hunt = Arc::new(Mutex::new(Hunt { hunter, on_disk, missed_events: 0 }));
+        let (posts, waiting) = mpsc::channel(POSTS_MAX);
+        let looking =
+            AbortOnDropHandle::new(tokio::spawn(self.clone().look(Arc::clone(&hunt), posts)));
+        Ok(HunterState {
+            hunt,
+            looking,
+            _posting: AbortOnDropHandle::new(tokio::spawn(self.clone().post(waiting))),
+        })
+    }
+
+    async fn handle(
+        &self,
+        message: HunterMsg,
+        context: MessageContext,
+        state: &mut HunterState,
+    ) -> Result<(), Failure> {
+        let (hunt, store) = (Arc::clone(&state.hunt), Arc::clone(&self.store));
+        context.spawn(async move {
+            let mut hunt = hunt.lock().await;
+            match message {
+                HunterMsg::Findings { reply } => reply.send(FindingList {
+                    findings: hunt.hunter.findings().to_vec(),
+                    series: hunt.hunter.series(),
+                    dropped: hunt.hunter.dropped() + hunt.missed_events,
+                }),
+                HunterMsg::Why { reply } => reply.send(hunt.hunter.why()),
+                HunterMsg::Silence { id, silenced, reply } => {
+                    let finding = hunt.hunter.silence(id, silenced);
+                    reply.send(
+                        hunt.save(&store).await.map(|()| finding).map_err(|it| it.to_string()),
+                    );
+                }
+            }
+        });
+        Ok(())
+    }
+
+    async fn check(&self, state: &mut HunterState) -> Result<(), Failure> {
+        if state.looking.is_finished() {
+            (&mut state.looking).await?;
+        }
+        Ok(())
+    }
+}
+
+impl HunterActor {
+    async fn look(self, hunt: Arc<Mutex<Hunt>>, posts: mpsc::Sender<Vec<Finding>>) {
+        let mut collector = Collector::new(self.sources.clone()).await;
+        let mut looks = interval(Duration::from_millis(self.every_ms));
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        looks.reset();
+        loop {
+            looks.tick().await;
+            let readings = collector.collect().await;
+            let mut hunt = Arc::clone(&hunt).lock_owned().await;
+            hunt.missed_events = collector.missed_events;
+            let (news, mut hunt) =
+                run_blocking(move || (hunt.hunter.look(clock::shown_ms(), readings), hunt)).await;
+            news.iter().for_each(|finding| self.publish(finding));
+            if !news.is_empty() && self.webhook.is_some() && posts.try_send(news).is_err() {
+                warn!(actor = NAME, "too much waits for the webhook; a post is dropped");
+            }
+            // Tried again at the next look; and that the disk fails is a finding.
+            let _ = hunt.save(&self.store).await;
+        }
+    }
+
+    fn publish(&self, finding: &Finding) {
+        let Finding { id, group, severity, summary, is_closed, .. } = finding.clone();
+        if is_closed {
+            info!(actor = NAME, id, "a finding is resolved");
+        } else {
+            warn!(actor = NAME, id, summary, "found something; see: bizra findings");
+        }
+        let what = if is_closed { "resolved" } else { "found" };
+        self.sources.events.publish(Event::Finding(FindingEvent {
+            what,
+            id,
+            group,
+            severity,
+            summary,
+        }));
+    }
+
+    async fn post(self, mut waiting: mpsc::Receiver<Vec<Finding>>) {
+        while let (Some(findings), Some(webhook)) = (waiting.recv().await, &self.webhook) {
+            let line = |it: &Finding| {
+                if it.is_closed {
+                    format!("Resolved: {}", it.summary)
+                } else {
+                    format!("{} {}", it.summary, it.remedy)
+                }
+            };
+            // `text` is what the hooks of chat programs show.
+            let body = json!({ "text": findings.iter().map(line).collect::<Vec<_>>().join("\n"), "findings": findings });
+            for tried in 0..TRIES {
+                let Err(reason) = webhook.post(&body).await else { break };
+                warn!(actor = NAME, reason, "the webhook did not take a post");
+                sleep(Duration::from_millis(self.every_ms << tried)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! Turns metrics, rare events and what other actors know into readings. A source that does not answer is left out.
+
+use std::collections::BTreeMap;
+use std::mem::{replace, take};
+use std::time::Duration;
+
+use bizra_hunter::{Reading, Signal};
+use futures_util::FutureExt as _;
+use tokio::task::unconstrained;
+use tokio::time::Instant;
+
+use crate::actor::run_blocking;
+use crate::actors::hunter::scrape::{MetricSamples, label};
+use crate::adapters::process;
+use crate::clock;
+use crate::domain::gossip::roster::transport_key;
+use crate::domain::gossip::{NetworkView, Peer, PeerTrouble};
+use crate::domain::ledger::member_account;
+use crate::messages::addr::{Addr, Deadline};
+use crate::messages::consensus::{ChainStatus, ConsensusMsg};
+use crate::messages::event::{
+    ActorChange, BEHIND_MAX, ConsensusEvent, Event, Events, PatternEvent, Subscription,
+    SubscriptionItem, Topic,
+};
+use crate::messages::gossip::GossipMsg;
+use crate::messages::ledger::{LedgerMsg, MemberBalance};
+use crate::messages::supervisor::{ActorInfo, ActorState, SupervisorMsg};
+use crate::metrics::Metrics;
+
+const SOURCE_WAIT: Duration = Duration::from_secs(1);
+/// Tokens that every member counts as having given, so that small sums make no finding.
+const GIVEN_MIN: u64 = 100_000;
+/// Outcomes of calls that are a backend's fault, and those by which a member says no.
+const FAILURES: [&str; 4] = ["unavailable", "timeout", "failed", "open"];
+const DECLINES: [&str; 3] = ["busy", "unavailable", "open"];
+
+/// What the hunter looks at.
+#[derive(Clone, Debug)]
+pub struct HunterSources {
+    /// Requests, backends, accounts, disk.
+    pub metrics: Metrics,
+    /// Failures, blocks, feedback.
+    pub events: Events,
+    /// Actors and engines.
+    pub supervisor: Addr<SupervisorMsg>,
+    /// Members.
+    pub gossip: Addr<GossipMsg>,
+    /// Validators.
+    pub consensus: Addr<ConsensusMsg>,
+    /// Who gave and who took.
+    pub ledger: Addr<LedgerMsg>,
+}
+
+/// Remembers the last look, to tell what has changed.
+pub(super) struct Collector {
+    sources: HunterSources,
+    subscriptions: [Subscription; 3],
+    pub(super) missed_events: u64,
+    samples: MetricSamples,
+    network: Option<NetworkView>,
+    looked: (Instant, i64),
+    /// By backend.
+    stalled_looks: BTreeMap<String, f64>,
+}
+
+async fn scrape(metrics: Metrics) -> MetricSamples {
+    run_blocking(move || MetricSamples::parse(&metrics.encode().unwrap_or_default())).await
+}
+
+fn named(name: &str, node_id: &str) -> String {
+    format!("{name} ({node_id:.8})")
+}
+
+fn account(peer: &Peer) -> Option<String> {
+    Some(member_account(transport_key(peer.peer_id.as_ref()?)?.node_id()))
+}
+
+impl Collector {
+    pub(super) async fn new(sources: HunterSources) -> Self {
+        Self {
+            subscriptions: [Topic::Actors, Topic::Consensus, Topic::Patterns]
+                .map(|it| sources.events.subscribe(it)),
+            missed_events: 0,
+            samples: scrape(sources.metrics.clone()).await,
+            network: None,
+            looked: (Instant::now(), clock::now_ms()),
+            stalled_looks: BTreeMap::new(),
+            sources,
+        }
+    }
+
+    pub(super) async fn collect(&mut self) -> Vec<Reading> {
+        let (sources, until) = (&self.sources, Deadline::after(SOURCE_WAIT));
+        let (samples, tree, network, chain, balances) = tokio::join!(
+            scrape(sources.metrics.clone()),
+            sources.supervisor.tree(until),
+            sources.gossip.view(until),
+            sources.consensus.status(until),
+            sources.ledger.balances(until),
+        );
+        let (readings, before) = (self.events(), replace(&mut self.samples, samples));
+        let (then, then_ms) = replace(&mut self.looked, (Instant::now(), clock::now_ms()));
+        let mut look = Look { now: &self.samples, before: &before, readings };
+        look.machine(then.elapsed().as_secs_f64(), (self.looked.1 - then_ms) as f64 / 1000.0);
+        look.requests();
+        look.backends(&mut self.stalled_looks);
+        look.actors(&tree.unwrap_or_default());
+        chain.iter().flatten().for_each(|chain| look.validators(chain));
+        if let Ok(network) = network {
+            let balances = balances.ok().and_then(Result::ok).unwrap_or_default();
+            look.members(&network, self.network.as_ref().unwrap_or(&network), &balances);
+            self.network = Some(network);
+        }
+        // People know members by their names.
+        for peer in self.network.iter().flat_map(|it| &it.peers) {
+            let aliases = [account(peer), peer.backend.clone()];
+            let own = look
+                .readings
+                .iter_mut()
+                .filter(|it| aliases.iter().flatten().any(|alias| *alias == it.subject));
+            own.for_each(|reading| reading.subject = named(&peer.name, &peer.node_id));
+        }
+        look.readings
+    }
+
+    /// One reading for each series that had events.
+    fn events(&mut self) -> Vec<Reading> {
+        let mut sums = BTreeMap::<_, Reading>::new();
+        for subscription in &mut self.subscriptions {
+            for item in std::iter::from_fn(|| unconstrained(subscription.next()).now_or_never()?)
+                .take(BEHIND_MAX + 1)
+            {
+                let reading = match item {
+                    SubscriptionItem::Event(told) => reading_of(told.event),
+                    SubscriptionItem::Missed(count) => {
+                        self.missed_events += count;
+                        None
+                    }
+                };
+                let Some(reading) = reading else { continue };
+                let add = |sum: &mut Reading| {
+                    sum.value += reading.value;
+                    sum.total += f64::from(reading.signal == Signal::LateRounds);
+                };
+                sums.entry((reading.signal, reading.subject.clone()))
+                    .and_modify(add)
+                    .or_insert(reading);
+            }
+        }
+        sums.into_values().collect()
+    }
+}
+
+fn reading_of(event: Event) -> Option<Reading> {
+    Some(match event {
+        Event::Actor(it) if it.change == ActorChange::Failed => {
+            let note = it.reason.map(|it| {
+                it.replace("(SIGKILL)", "(SIGKILL, which the system sends when memory runs out)")
+            });
+            Reading { note, ..Reading::new(Signal::Restarts, it.actor.as_str(), 1.0) }
+        }
+        Event::Consensus(ConsensusEvent::Block { round, .. }) => {
+            Reading::new(Signal::LateRounds, "", (round > 0).into())
+        }
+        Event::Pattern(PatternEvent::Feedback { id, positive: true, .. }) => {
+            Reading::new(Signal::FeedbackBurst, id, 1.0)
+        }
+        _ => return None,
+    })
+}
+
+struct Look<'a> {
+    now: &'a MetricSamples,
+    before: &'a MetricSamples,
+    readings: Vec<Reading>,
+}
+
+fn of(sums: &BTreeMap<&str, f64>, subject: &str) -> f64 {
+    sums.get(subject).copied().unwrap_or_default()
+}
+
+impl<'a> Look<'a> {
+    fn read(&mut self, signal: Signal, subject: &str, value: impl Into<f64>) -> &mut Reading {
+        let at = self.readings.len();
+        self.readings.push(Reading::new(signal, subject, value.into()));
+        &mut self.readings[at]
+    }
+
+    /// What a counter has gained, by a label: with these outcomes, or with any.
+    fn counts(&self, name: &str, by: &str, outcomes: &[&str]) -> BTreeMap<&'a str, f64> {
+        self.now.since(self.before, name, by, |it| {
+            outcomes.is_empty() || outcomes.contains(&label(it, "outcome"))
+        })
+    }
+
+    /// Reads the mean of what a histogram has gained.
+    fn means(&mut self, signal: Signal, name: &str, by: &str, wanted: impl Fn(&str) -> bool) {
+        let [sums, counts] = ["sum", "count"]
+            .map(|part| self.now.since(self.before, &format!("{name}_{part}"), by, &wanted));
+        for (subject, count) in counts.into_iter().filter(|(_, count)| *count > 0.0) {
+            self.read(signal, subject, of(&sums, subject) / count);
+        }
+    }
+
+    /// So many seconds have passed, and so many by the wall clock.
+    fn machine(&mut self, seconds: f64, wall_seconds: f64) {
+        // Forwards it jumps whenever a laptop wakes.
+        self.read(Signal::Clock, "this machine", (seconds - wall_seconds).max(0.0));
+        let value = |name| self.now.value(name);
+        let (files, memory) = (
+            value("process_open_fds").zip(value("process_max_fds")),
+            value("process_resident_memory_bytes"),
+        );
+        let (is_read_only, is_pulling) =
+            (value("store_writable") == Some(0.0), value("model_pulls_open") > Some(0.0));
+        if let Some((free, floor)) = value("store_free_bytes").zip(value("store_free_min_bytes")) {
+            self.read(Signal::DiskFull, "", is_read_only || free < 2.0 * floor).note =
+                Some(format!("{:.0} MB are free", free / 1e6));
+            let lost = self
+                .before
+                .value("store_free_bytes")
+                .filter(|_| !is_pulling)
+                .map_or(0.0, |before| before - free);
+            self.read(Signal::DiskFilling, "", lost.max(0.0) / free.max(1.0) * 3600.0 / seconds);
+        }
+        self.readings
+            .extend(files.map(|(open, most)| Reading::new(Signal::OpenFiles, "", open / most)));
+        self.readings.extend(memory.map(|bytes| Reading::new(Signal::Memory, "The node", bytes)));
+    }
+
+    fn requests(&mut self) {
+        // Pages and probes that ask all the time would hide what happens to the rest.
+        let statuses = self.now.since(self.before, "http_requests_total", "status", |it| {
+            label(it, "method") == "POST"
+        });
+        let errors: BTreeMap<_, _> = statuses
+            .iter()
+            .filter(|(status, count)| status.starts_with('5') && **count > 0.0)
+            .collect();
+        let reading = self.read(Signal::Errors, "", errors.values().copied().sum::<f64>());
+        reading.total = statuses.values().sum();
+        reading.note = Some(
+            errors.keys().map(|status| format!("HTTP {status}")).collect::<Vec<_>>().join(", "),
+        );
+        let is_quick = |it: &str| {
+            label(it, "method") == "GET" || label(it, "route").starts_with("/api/v1/pci/")
+        };
+        self.means(Signal::Latency, "http_request_seconds", "route", is_quick);
+
+        let prompts = self.counts("inference_requests_total", "outcome", &[]);
+        self.read(Signal::Silence, "", prompts.values().sum::<f64>());
+        self.read(Signal::Refusals, "", of(&prompts, "refused")).total = prompts.values().sum();
+        let abandoned = self.counts("ledger_requests_total", "account", &["abandoned"]);
+        for (account, count) in
+            self.counts("ledger_requests_total", "account", &[]).into_iter().filter(|it| it.1 > 0.0)
+        {
+            self.read(Signal::Flood, account, count);
+            self.read(Signal::Abandoned, account, of(&abandoned, account)).total = count;
+        }
+    }
+
+    fn backends(&mut self, stalled_looks: &mut BTreeMap<String, f64>) {
+        self.means(Signal::FirstToken, "inference_time_to_first_token_seconds", "backend", |_| {
+            true
+        });
+        self.means(Signal::TokenRate, "inference_tokens_per_second", "backend", |_| true);
+        let [answered, failed] = [&["ok"][..], &FAILURES]
+            .map(|it| self.counts("inference_attempts_total", "backend", it));
+        let shed = self.counts("inference_shed_total", "backend", &[]);
+        let [running, queued, worked] =
+            ["inference_running", "inference_queued", "inference_tokens_total"]
+                .map(|it| self.now.values(it, "backend"));
+        let mut stalled = take(stalled_looks);
+        for (backend, running) in running {
+            self.read(Signal::Shed, backend, of(&shed, backend));
+            // Most machines have no Ollama, and that is no failure.
+            if worked.contains_key(backend) {
+                self.read(Signal::BackendFailures, backend, of(&failed, backend)).total =
+                    of(&failed, backend) + of(&answered, backend);
+            }
+            if running + of(&answered, backend) > 0.0 {
+                let looks = if of(&answered, backend) > 0.0 {
+                    0.0
+                } else {
+                    stalled.remove(backend).unwrap_or_default() + 1.0
+                };
+                stalled_looks.insert(backend.to_owned(), looks);
+                self.read(Signal::Stall, backend, looks);
+                self.read(Signal::Queue, backend, of(&queued, backend));
+            }
+        }
+    }
+
+    fn actors(&mut self, actors: &[ActorInfo]) {
+        for actor in actors {
+            let name = actor.name.as_str();
+            self.read(Signal::ActorDown, name, actor.state != ActorState::Running).note =
+                actor.failures.first().map(|it| it.text.clone());
+            self.read(
+                Signal::Mailbox,
+                name,
+                actor.waiting as f64 / actor.waiting_max.max(1) as f64,
+            );
+            for engine in &actor.processes {
+                let bytes = engine.pid.and_then(process::resident_bytes_of);
+                self.readings.extend(
+                    bytes.map(|it| Reading::new(Signal::Memory, engine.name.as_str(), it as f64)),
+                );
+            }
+            self.actors(&actor.children);
+        }
+    }
+
+    fn validators(&mut self, chain: &ChainStatus) {
+        let present = chain.validators.iter().filter(|it| it.height.is_some()).count();
+        self.read(Signal::NoQuorum, "", chain.is_federated() && present < chain.quorum);
+        for it in &chain.validators {
+            self.read(Signal::Equivocation, &named(&it.name, &it.node_id), it.evidence.is_some());
+        }
+    }
+
+    fn members(&mut self, now: &NetworkView, before: &NetworkView, balances: &[MemberBalance]) {
+        self.read(Signal::RefusedMessages, "", now.refused.saturating_sub(before.refused) as f64);
+        let [asked, declined] =
+            [&[][..], &DECLINES].map(|it| self.counts("inference_attempts_total", "backend", it));
+        let sent = self.counts("ledger_requests_total", "account", &[]);
+        for peer in &now.peers {
+            let name = &named(&peer.name, &peer.node_id);
+            self.read(Signal::MemberAway, name, peer.state != "alive").note.clone_from(&peer.note);
+            self.read(
+                Signal::Clock,
+                name,
+                peer.clock_ahead_ms.unwrap_or_default().unsigned_abs() as f64 / 1000.0,
+            );
+            // One or two happen to honest members.
+            let foreign = if peer.foreign_answers >= 3 {
+                peer.foreign_answers as f64 / peer.checked_answers as f64
+            } else {
+                0.0
+            };
+            let is_found_out = foreign > 0.0 && peer.trouble == Some(PeerTrouble::Distrusted);
+            let counted =
+                format!("{} of {} that were checked", peer.foreign_answers, peer.checked_answers);
+            self.read(Signal::ForeignAnswers, name, if is_found_out { 1.0 } else { foreign })
+                .note = Some(counted);
+            if let Some(backend) = peer
+                .backend
+                .as_ref()
+                .filter(|_| account(peer).is_some_and(|it| of(&sent, &it) > 0.0))
+            {
+                self.read(Signal::Declines, name, of(&declined, backend)).total =
+                    of(&asked, backend);
+            }
+            // A laptop without a model is what a federation is for.
+            if let Some(it) =
+                balances.iter().find(|it| it.node_id == peer.node_id && !peer.models.is_empty())
+            {
+                let took = it.took + it.unsigned;
+                self.read(Signal::TakesMore, name, took as f64 / it.gave.max(GIVEN_MIN) as f64)
+                    .note = Some(format!("{took} taken, {} given", it.gave));
+            }
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The node's own metrics, read as Prometheus reads them. Whatever is counted anyway costs its source nothing more.
+
+use std::collections::{BTreeMap, HashMap};
+
+/// The samples by name and labels.
+#[derive(Debug, Default)]
+pub(super) struct MetricSamples(HashMap<String, HashMap<String, f64>>);
+
+/// The value of a label; empty if there is none. No label of the node has a quote or a comma in it.
+pub(super) fn label<'a>(labels: &'a str, name: &str) -> &'a str {
+    let value = |pair: &'a str| pair.strip_prefix(name)?.strip_prefix("=\"")?.split('"').next();
+    labels.split(',').find_map(value).unwrap_or_default()
+}
+
+impl MetricSamples {
+    pub(super) fn parse(text: &str) -> Self {
+        let mut samples = Self::default();
+        for (series, value) in
+            text.lines().filter(|it| !it.starts_with('#')).filter_map(|it| it.rsplit_once(' '))
+        {
+            let (name, labels) = series.split_once('{').unwrap_or((series, ""));
+            if let (false, Ok(value)) = (name.ends_with("_bucket"), value.parse()) {
+                let name = name.trim_start_matches("bizra_").to_owned();
+                samples.0.entry(name).or_default().insert(labels.to_owned(), value);
+            }
+        }
+        samples
+    }
+
+    /// The value of a metric without labels.
+    pub(super) fn value(&self, name: &str) -> Option<f64> {
+        self.0.get(name)?.get("").copied()
+    }
+
+    /// How much the series whose labels are `wanted` have grown since `before`, summed by the label `by`.
+    pub(super) fn since(
+        &self,
+        before: &Self,
+        name: &str,
+        by: &str,
+        wanted: impl Fn(&str) -> bool,
+    ) -> BTreeMap<&str, f64> {
+        let (mut sums, before) = (BTreeMap::new(), before.0.get(name));
+        for (labels, value) in
+            self.0.get(name).into_iter().flatten().filter(|(labels, _)| wanted(labels))
+        {
+            // A counter that is lower has begun anew.
+            let before = before.and_then(|all| all.get(labels)).filter(|before| *before <= value);
+            *sums.entry(label(labels, by)).or_default() += value - before.unwrap_or(&0.0);
+        }
+        sums
+    }
+
+    /// The values of a metric, summed by the label `by`.
+    pub(super) fn values(&self, name: &str, by: &str) -> BTreeMap<&str, f64> {
+        self.since(&Self::default(), name, by, |_| true)
+    }
+}

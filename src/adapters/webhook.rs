@@ -1,0 +1,55 @@
+//! Posts JSON to a URL that is a secret, and so is in no error.
+
+use std::path::Path;
+use std::time::Duration;
+
+use reqwest::{Client, Url};
+use serde_json::Value;
+
+use crate::adapters::upstream::{Access, ServerWaits, client, reason_of};
+use crate::private_file;
+
+const WAIT: Duration = Duration::from_secs(10);
+
+/// Somebody who wants to be told.
+#[derive(Clone)]
+pub struct Webhook {
+    client: Client,
+    url: Url,
+}
+
+impl std::fmt::Debug for Webhook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Webhook")
+    }
+}
+
+impl Webhook {
+    /// Reads the URL from a file that others cannot read.
+    ///
+    /// # Errors
+    /// Why it cannot be used, in words.
+    pub fn from_file(path: &Path) -> Result<Self, String> {
+        let text = private_file::read(path, 4096).map_err(|error| error.to_string())?;
+        let url = Url::parse(String::from_utf8_lossy(&text).trim())
+            .ok()
+            .filter(|it| ["http", "https"].contains(&it.scheme()));
+        let url = url.ok_or_else(|| format!("{} holds no http or https URL", path.display()))?;
+        Ok(Self {
+            client: client(ServerWaits::default(), &Access::default())
+                .map_err(|it| it.to_string())?,
+            url,
+        })
+    }
+
+    /// Posts once.
+    ///
+    /// # Errors
+    /// Why it was not taken within ten seconds, in words.
+    pub async fn post(&self, body: &Value) -> Result<(), String> {
+        let request = self.client.post(self.url.clone()).header("content-type", "application/json");
+        let answer = request.body(body.to_string()).timeout(WAIT).send().await;
+        let status = answer.map_err(|error| reason_of(&error.without_url()))?.status();
+        if status.is_success() { Ok(()) } else { Err(format!("HTTP {status}")) }
+    }
+}

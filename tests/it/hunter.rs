@@ -1,0 +1,87 @@
+//! A live node notices what is done to it. The detectors have their tests in `crates/hunter`.
+
+use axum::routing::post;
+use axum::{Json, Router};
+use bizra_omega::{node, private_file};
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use crate::live::{self, Client, SECOND};
+
+/// Waits for an open finding of this signal, and does `cause` until then.
+pub(crate) async fn found(client: &Client, signal: &str, cause: impl AsyncFn()) -> Value {
+    let end = std::time::Instant::now() + 90 * SECOND;
+    loop {
+        cause().await;
+        let (_, list) = client.get("/findings").await;
+        let is_it = |it: &&Value| it["signal"] == signal && it["resolved_ms"].is_null();
+        if let Some(finding) = list["findings"].as_array().unwrap().iter().find(is_it) {
+            return finding.clone();
+        }
+        assert!(std::time::Instant::now() < end, "no {signal} in {list:#}");
+        tokio::time::sleep(SECOND / 10).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_actor_that_keeps_failing_is_found_posted_explained_and_silenced() {
+    let (posts, mut posted) = tokio::sync::mpsc::channel(64);
+    let is_down = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
+    let hook = move |Json(body): Json<Value>| async move {
+        if is_down.swap(false, std::sync::atomic::Ordering::Relaxed) {
+            return StatusCode::BAD_GATEWAY;
+        }
+        posts.send(body).await.unwrap();
+        StatusCode::OK
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (dir, url) =
+        (tempfile::tempdir().unwrap(), format!("http://{}/hook", listener.local_addr().unwrap()));
+    tokio::spawn(axum::serve(listener, Router::new().route("/hook", post(hook))).into_future());
+    private_file::write(dir.path(), "hook", url.as_bytes()).unwrap();
+    let mut config = live::config(dir.path());
+    (config.hunter.every_ms, config.hunter.webhook_file) = (250, Some(dir.path().join("hook")));
+    let node = node::start(config).await.unwrap();
+    let client = Client::new(node.address(), dir.path());
+    let bizra = async |args: &[&str]| live::bizra(dir.path(), None, args).await.1;
+    assert!(bizra(&["why"]).await.contains("No failure"));
+
+    let cause = async || {
+        client.post("/actors/preferences/stop", &json!({})).await;
+        assert_eq!(
+            client.post("/inference/generate", &json!({ "prompt": "Hi", "tier": "pool" })).await.0,
+            503
+        );
+    };
+    found(&client, "errors", cause).await;
+    let finding = found(&client, "restarts", cause).await;
+    let summary = finding["summary"].as_str().unwrap();
+    assert!(
+        summary.starts_with("preferences keeps failing") && summary.contains("injected"),
+        "{summary}"
+    );
+    let is_posted = async {
+        while !posted.recv().await.unwrap()["text"].as_str().unwrap().contains(summary) {}
+    };
+    tokio::time::timeout(60 * SECOND, is_posted).await.unwrap();
+    let why = bizra(&["why"]).await;
+    assert!(why.find("preferences failed").unwrap() < why.find("HTTP 503").unwrap(), "{why}");
+
+    bizra(&["findings", "silence", &finding["id"].to_string(), "we are testing"]).await;
+    client.post("/actors/hunter/stop", &json!({ "kind": "kill" })).await;
+    found(&client, "restarts", cause).await;
+    assert!(!bizra(&["findings"]).await.contains("preferences keeps"));
+    assert!(bizra(&["findings", "--all"]).await.contains("we are testing"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_disk_is_found_although_nothing_can_be_sealed() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    (config.hunter.every_ms, config.store.free_bytes_min) = (100, 1 << 60);
+    let node = node::start(config).await.unwrap();
+    assert_eq!(
+        found(&Client::new(node.address(), dir.path()), "disk_full", async || ()).await["severity"],
+        "critical"
+    );
+}
