@@ -56,13 +56,18 @@ fn request(words: usize) -> bizra_omega::domain::inference::InferenceRequest {
 async fn charges(node: &Handles, keys: &[ClientAddr]) {
     let seal = async |is_paid: bool| {
         let number = getrandom::u64().unwrap();
-        let bill = is_paid.then(|| {
-            let hold = node.accounts.reserve(
-                keys[number as usize % KEYS],
-                Demand { model: None, input_max: 9, output_max: 9 },
-            );
-            Box::new(hold.unwrap().bill(LOCAL, "m", Usage::of_request(9, 0, 9, Duration::ZERO)))
-        });
+        let (key, mut bill) = (keys[number as usize % KEYS], None);
+        if is_paid {
+            let hold = node
+                .accounts
+                .reserve(key, Demand { model: None, input_max: 9, output_max: 9 })
+                .await;
+            bill = Some(Box::new(hold.unwrap().bill(
+                LOCAL,
+                "m",
+                Usage::of_request(9, 0, 9, Duration::ZERO),
+            )));
+        }
         let draft = EnvelopeDraft {
             id: EnvelopeId(u128::from(number).to_le_bytes()),
             timestamp_ms: clock::now_ms(),

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, mpsc, oneshot};
@@ -28,6 +29,7 @@ use crate::domain::federation::{
 };
 use crate::domain::gate::{Action, ContentFacts, ContentType, GateInput, Receipt, Surroundings};
 use crate::domain::gossip::GossipMode;
+use crate::domain::gossip::roster::MEMBERS_MAX;
 use crate::domain::identity::{KeyUse, PublicKey, Signed};
 use crate::domain::profile::GateProfile;
 use crate::domain::reject::RejectCode;
@@ -60,22 +62,25 @@ pub struct ChainSetup {
     data_dir: PathBuf,
     witness_every: Duration,
     orders: mpsc::Sender<ChainOrder>,
-    taken: Arc<Mutex<mpsc::Receiver<ChainOrder>>>,
-    lease: Arc<Mutex<()>>,
+    order_receiver: Arc<Mutex<mpsc::Receiver<ChainOrder>>>,
+    writer_lock: Arc<Mutex<()>>,
+    /// Their keys, as the driver last saw them.
+    validators: Arc<ArcSwap<Vec<PublicKey>>>,
 }
 
 impl ChainSetup {
     /// The guard against signing twice is kept in `data_dir`. `witness_every` is the least time between two
     /// checkpoints of the log that are offered.
     pub fn new(membership: Membership, data_dir: PathBuf, witness_every: Duration) -> Self {
-        let (orders, taken) = mpsc::channel(ConsensusActor::WAITING_MAX);
+        let (orders, receiver) = mpsc::channel(ConsensusActor::WAITING_MAX);
         Self {
             membership,
             data_dir,
             witness_every,
             orders,
-            taken: Arc::new(Mutex::new(taken)),
-            lease: Arc::default(),
+            order_receiver: Arc::new(Mutex::new(receiver)),
+            validators: Arc::default(),
+            writer_lock: Arc::default(),
         }
     }
 }
@@ -166,11 +171,11 @@ impl Actor for ConsensusActor {
             ConsensusMsg::Status { reply } => context.spawn(async move {
                 reply.send(consensus.status(deadline).await);
             }),
-            ConsensusMsg::Found { name, threshold, reply } => context.spawn(async move {
-                reply.send(consensus.found(name, threshold, deadline).await);
+            ConsensusMsg::Found { name, threshold, instead, reply } => context.spawn(async move {
+                reply.send(consensus.found(name, threshold, instead, deadline).await);
             }),
-            ConsensusMsg::SignDraft { id, reply } => context.spawn(async move {
-                reply.send(consensus.sign_draft(id, deadline).await);
+            ConsensusMsg::SignDraft { id, instead, reply } => context.spawn(async move {
+                reply.send(consensus.sign_draft(id, instead, deadline).await);
             }),
             ConsensusMsg::Back { motion, reply } => context.spawn(async move {
                 reply.send(consensus.back(motion, deadline).await);
@@ -284,6 +289,13 @@ impl ConsensusActor {
         if !status.has_vote() || status.constitution != Some(record.constitution) {
             return Err(ConsensusError::Conflict(status.summary));
         }
+        let (votes, count) = (status.quorum, status.validators.len());
+        if let Some(rule) = self.gates.constitution().broken_by_votes(votes, count) {
+            return Err(ConsensusError::Conflict(format!(
+                "{votes} votes of {count} decide here, and rule {} of the constitution asks for more",
+                rule.id
+            )));
+        }
         if let Some(Objection { reason, .. }) =
             self.submit(Operation::Pattern((&record).into()), deadline).await?
         {
@@ -335,18 +347,27 @@ impl ConsensusActor {
         }
     }
 
-    /// What the own gates have against a transaction of another member. What is malformed the chain's rules refuse.
-    async fn object_to(&self, transaction: &Transaction) -> Option<Objection> {
-        let proposal = transaction.pattern()?.proposal().ok()?;
-        let judged = self
-            .judge(&proposal, transaction.author, (self.now_ms)(), Deadline::after(JUDGE_WAIT))
-            .await;
-        let reason = match judged {
-            Ok((receipt, _)) if receipt.passed() => return None,
-            Ok((receipt, _)) => receipt.reason().unwrap_or_default(),
-            Err(error) => error.to_string(),
-        };
-        Some(Objection { proposal: proposal.id().0.into(), reason })
+    /// Whether the own gates pass the patterns that a member sends. Only validators keep them busy.
+    async fn judge_all(
+        &self,
+        from: PublicKey,
+        transactions: &[Transaction],
+    ) -> Result<(), Option<Objection>> {
+        for (author, offer) in transactions.iter().filter_map(|it| Some((it.author, it.pattern()?)))
+        {
+            if transactions.len() > MEMBERS_MAX || !self.chain.validators.load().contains(&from) {
+                return Err(None);
+            }
+            let proposal = offer.proposal().map_err(|_| None)?;
+            let judged =
+                self.judge(&proposal, author, (self.now_ms)(), Deadline::after(JUDGE_WAIT)).await;
+            let refused =
+                judged.and_then(|(receipt, constitution)| refusal(&receipt, &constitution));
+            if let Some(ProposalOutcome::Rejected { reason, .. }) = refused.map_err(|_| None)? {
+                return Err(Some(Objection { proposal: proposal.id().0.into(), reason }));
+            }
+        }
+        Ok(())
     }
 
     /// Judges it as what its proposer sent.

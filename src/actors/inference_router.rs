@@ -310,16 +310,33 @@ impl InferenceRouterActor {
         envelope_id: Option<EnvelopeId>,
         deadline: Deadline,
     ) -> Result<Answer, InferenceError> {
+        // A key may know a model by another of its names.
+        if let (Some(allowed), Some(asked)) = (self.accounts.models_of(client), &mut request.model)
+            && !allowed.contains(asked)
+        {
+            let models = self.listing.ask(deadline.at_most(STEP_WAIT)).await.concat();
+            let listed = |name: &str| route::find_model(&models, name).map(|model| &model.name);
+            if let Some(same) =
+                allowed.into_iter().find(|it| listed(it).is_some() && listed(it) == listed(asked))
+            {
+                *asked = same;
+            }
+        }
         let demand = Demand {
             model: request.model.as_deref(),
             input_max: estimate::prompt_tokens_max(&request),
             output_max: request.max_tokens,
         };
-        let hold = self.accounts.reserve(client, demand)?;
+        let hold = self.accounts.reserve(client, demand).await?;
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
         let answer = self.answer(request_id, &hold, request, progress, envelope_id, deadline).await;
-        if !matches!(answer, Ok(_) | Err(InferenceError::Cancelled)) {
+        let is_owed = match &answer {
+            Ok(_) | Err(InferenceError::Cancelled) => true,
+            Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => hold.is_owing(),
+            Err(_) => false,
+        };
+        if !is_owed {
             hold.fail();
         }
         answer
@@ -370,6 +387,8 @@ impl InferenceRouterActor {
             }
             generated => generated?,
         };
+        let bill = Box::new(attempts.bill(&generated));
+        bill.clone().owe();
         generated.settle_calls(&request);
         generated.keeps_form(&request).map_err(InferenceError::Format)?;
 
@@ -383,7 +402,7 @@ impl InferenceRouterActor {
         let output =
             self.judge(GateProfile::InferenceOutput, output.inputs(), discard, step()).await?;
         let is_degraded = route::is_degraded(request.tier, tier);
-        let bill = Box::new(attempts.bill(&generated));
+
         let (attempts, queued) = attempts.into_done();
         let proof = AnswerProof {
             request_id: &request_id,

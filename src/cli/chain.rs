@@ -32,14 +32,14 @@ pub(super) enum GenesisCommand {
         #[arg(long, value_name = "K")]
         threshold: Option<usize>,
         #[command(flatten)]
-        key: FounderKeyArgs,
+        key: SigningArgs,
     },
     /// Sign the document that another member drafted
     Sign {
-        /// Its id, as found printed it
+        /// Its whole id, as found printed it
         id: String,
         #[command(flatten)]
-        key: FounderKeyArgs,
+        key: SigningArgs,
     },
     /// Print the signed document, for whoever is to check what the federation says
     Export,
@@ -51,7 +51,10 @@ pub(super) enum GenesisCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct FounderKeyArgs {
+pub(super) struct SigningArgs {
+    /// Sign although this node has signed another draft, which nobody may complete then
+    #[arg(long)]
+    instead: bool,
     /// First seal this founder's key into a file under a passphrase, and try that it comes back from there
     #[arg(long, value_name = "FILE")]
     keep_key: Option<PathBuf>,
@@ -99,13 +102,22 @@ pub(super) async fn genesis(
         None => target.client()?.get(CHAIN).await?,
         Some(GenesisCommand::Found { name, threshold, key }) => {
             keep_key(&key, target, say).await?;
-            let body =
-                object([("name", Some(name.into())), ("threshold", threshold.map(Into::into))]);
+            let body = object([
+                ("name", Some(name.into())),
+                ("instead", Some(key.instead.into())),
+                ("threshold", threshold.map(Into::into)),
+            ]);
             target.client()?.post(&["federation", "genesis"], &body).await?
         }
         Some(GenesisCommand::Sign { id, key }) => {
             keep_key(&key, target, say).await?;
-            target.client()?.post(&["federation", "genesis", "sign"], &json!({ "id": id })).await?
+            target
+                .client()?
+                .post(
+                    &["federation", "genesis", "sign"],
+                    &json!({ "id": id, "instead": key.instead }),
+                )
+                .await?
         }
         Some(GenesisCommand::Export) => {
             return say
@@ -138,7 +150,7 @@ pub(super) async fn genesis(
 
 /// A file that is there is never written again, only tried: so the command can be repeated.
 async fn keep_key(
-    args: &FounderKeyArgs,
+    args: &SigningArgs,
     target: &NodeTarget,
     say: &mut Say<'_>,
 ) -> Result<(), CliError> {
@@ -248,7 +260,7 @@ pub(super) async fn block(
     let BlockCommand::Verify { file, federation } = command else {
         return export(&target.client()?, say).await;
     };
-    let verdict = match replay(&file)? {
+    let verdict = match replay(&file, |_| ())? {
         Ok(state) if federation.is_some_and(|id| id != state.federation.to_hex()) => {
             json!({ "valid": false, "reason": "it is the chain of another federation" })
         }
@@ -258,7 +270,7 @@ pub(super) async fn block(
             "blocks": state.height,
             "head": state.head,
             "last_made": timestamp_text(state.at_ms),
-            "validators": state.validators.iter().map(|it| &it.name).collect::<Vec<_>>(),
+            "validators": state.validators.iter().map(ToString::to_string).collect::<Vec<_>>(),
         }),
         Err(reason) => json!({ "valid": false, "reason": reason }),
     };
@@ -284,11 +296,19 @@ async fn export(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> 
 }
 
 /// What an exported chain comes to, or why it does not hold. An exported genesis is a chain without blocks.
-pub(super) fn replay(file: &Path) -> Result<Result<ChainState, String>, CliError> {
+pub(super) fn replay(
+    file: &Path,
+    mut on_state: impl FnMut(&ChainState),
+) -> Result<Result<ChainState, String>, CliError> {
     let (mut input, mut state) = (BufReader::new(open(file)?), None::<ChainState>);
     loop {
         let mut line = Vec::new();
-        let read = input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line);
+        let mut bounded = input.by_ref().take(LINE_BYTES_MAX);
+        let mut read = bounded.read_until(b'\n', &mut line);
+        // A genesis document that was laid out for people.
+        if state.is_none() && line.trim_ascii() == b"{" {
+            read = bounded.read_to_end(&mut line);
+        }
         if read.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))? == 0 {
             return Ok(state.ok_or_else(|| "it is empty".to_owned()));
         }
@@ -305,6 +325,7 @@ pub(super) fn replay(file: &Path) -> Result<Result<ChainState, String>, CliError
             });
             return Ok(Err(format!("{place}: {reason}")));
         }
+        state.iter().for_each(&mut on_state);
     }
 }
 

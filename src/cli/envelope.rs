@@ -9,7 +9,7 @@ use crate::cli::chain;
 use crate::cli::client::CliError;
 use crate::cli::commands::open;
 use crate::cli::printable;
-use crate::domain::chain::{ChainState, quorum};
+use crate::domain::chain::quorum;
 use crate::domain::digest::domain_separated_digest;
 use crate::domain::envelope::{ENVELOPE_BYTES_MAX, Options, VerifyReport, examine, verify::read};
 use crate::domain::id::NodeId;
@@ -69,8 +69,8 @@ pub struct LogClaim {
     proof: String,
     /// Who signs for the log; `None` is who signed the envelope.
     key: Option<LogKey>,
-    /// The federation whose validators are to have cosigned.
-    witnesses: Option<ChainState>,
+    /// Each set of validators that a federation has had; one of them is to have cosigned, if there are any.
+    witnesses: Vec<Vec<PublicKey>>,
 }
 
 impl LogClaim {
@@ -83,9 +83,14 @@ impl LogClaim {
         key: Option<&str>,
         witnesses: Option<&Path>,
     ) -> Result<Self, CliError> {
-        let witnesses = witnesses.map(chain::replay).transpose()?.transpose();
-        let witnesses =
-            witnesses.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
+        let (chain, mut witnesses) = (witnesses, Vec::new());
+        if let Some(chain) = chain {
+            let replayed = chain::replay(chain, |state| {
+                witnesses.push(state.keys());
+                witnesses.dedup();
+            });
+            replayed?.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
+        }
         let key = key.map(log_key).transpose()?;
         // What is no text is no proof either.
         let proof = String::from_utf8_lossy(&read_bounded(&mut *open(file)?)?).into_owned();
@@ -105,7 +110,12 @@ impl LogClaim {
             let signed = proof.check(&entry, &key).map_err(|error| {
                 let code = match error {
                     ProofError::Form => RejectCode::RejectSchema,
-                    ProofError::Checkpoint(_) => RejectCode::RejectSignature,
+                    ProofError::Checkpoint(_) => {
+                        return (
+                            RejectCode::RejectSignature,
+                            format!("{error}; if the node has a new key, name it with --log-key"),
+                        );
+                    }
                     ProofError::NotIncluded(_) => RejectCode::RejectHashMismatch,
                 };
                 (code, error.to_string())
@@ -116,19 +126,27 @@ impl LogClaim {
                 return Err((RejectCode::RejectSignature, error));
             }
             let place = format!("entry {} of {}", proof.index + 1, checkpoint.size);
-            let Some(federation) = &self.witnesses else { return Ok(place) };
+            if self.witnesses.is_empty() {
+                return Ok(place);
+            }
             let has_signed = |key: &PublicKey| {
                 signed.note.lines().any(|line| Witness(*key).has_signed(&checkpoint, line))
             };
-            let found = federation.keys().into_iter().filter(has_signed).count();
+            let counts = self
+                .witnesses
+                .iter()
+                .map(|all| (all.iter().copied().filter(has_signed).count(), all.len()));
             // With the node itself they are a quorum, so that an honest one is among them.
-            let needed = (quorum(federation.validators.len()) - 1).max(1);
-            if found < needed {
-                let error = format!(
-                    "{found} of these witnesses cosigned, and it takes {needed}; export the proof of a new answer again in a minute"
-                );
-                return Err((RejectCode::RejectSignature, error));
-            }
+            let Some((found, _)) =
+                counts.filter(|(found, of)| found + 1 >= quorum(*of).max(2)).max()
+            else {
+                let error = if signed.note.contains("bizra-witness/") {
+                    "too few of this federation cosigned; the witnesses may be of another, or were admitted later (bizra block export)"
+                } else {
+                    "nobody has cosigned this checkpoint; export the proof of a new answer again in a minute"
+                };
+                return Err((RejectCode::RejectSignature, error.to_owned()));
+            };
             Ok(format!("{place}, cosigned by {found} of the federation"))
         };
         match check() {

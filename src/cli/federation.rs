@@ -31,7 +31,14 @@ pub(super) async fn run(
         FederationCommand::Peers => peers(&target.client()?, say).await,
         FederationCommand::Propose { file } => {
             let proposal = read_json(&file)?;
-            let proposed = target.client()?.post(&["federation", "propose"], &proposal).await?;
+            let client = target.client()?;
+            if lacks_quorum(&client).await {
+                writeln!(
+                    say.errors,
+                    "Too few validators are heard; waiting for them. It may still be decided if you stop."
+                )?;
+            }
+            let proposed = client.post(&["federation", "propose"], &proposal).await?;
             say.answer(&proposed, show::fields)
         }
         FederationCommand::Proposals { limit, after } => {
@@ -177,7 +184,9 @@ pub(super) fn find_among(node: &str, all: &Value) -> Result<String, CliError> {
     };
     let same: Vec<&Value> = peers.filter(is_meant).collect();
     match same[..] {
-        [peer] => Ok(show::plain(&peer["node_id"])),
+        [peer, ..] if same.iter().all(|it| it["node_id"] == peer["node_id"]) => {
+            Ok(show::plain(&peer["node_id"]))
+        }
         [] => {
             let error = format!("no other machine is called {node}; bizra peers lists them");
             Err(CliError::Usage(error))
@@ -189,8 +198,22 @@ pub(super) fn find_among(node: &str, all: &Value) -> Result<String, CliError> {
     }
 }
 
+/// Whether the node belongs to a founded federation that can decide nothing at present.
+async fn lacks_quorum(client: &NodeClient) -> bool {
+    let chain = client.get(&["federation", "chain"]).await.unwrap_or_default();
+    let heard =
+        chain["validators"].as_array().into_iter().flatten().filter(|it| !it["height"].is_null());
+    !chain["federation"].is_null() && Some(heard.count() as u64) < chain["quorum"].as_u64()
+}
+
 /// Leaves the federation.
 pub(super) async fn leave(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
+    if lacks_quorum(client).await {
+        writeln!(
+            say.errors,
+            "Too few validators are heard to take note. If this node is one, the others must run: bizra vote expel NAME"
+        )?;
+    }
     let left = client.post(&["federation", "leave"], &json!({})).await?;
     say.answer(&left, |_| "This node is alone again.\n".to_owned())
 }

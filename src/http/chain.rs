@@ -78,6 +78,9 @@ struct FoundRequest {
     /// How many of the members must sign: more than half; more than two thirds unless told otherwise.
     #[schema(minimum = 2, maximum = 16)]
     threshold: Option<usize>,
+    /// Whether to sign although this node has signed another draft.
+    #[serde(default)]
+    instead: bool,
 }
 
 /// Drafts and signs a genesis document.
@@ -98,7 +101,12 @@ async fn found(
     RequestDeadline(deadline): RequestDeadline,
     Body(request): Body<FoundRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(app.handles.consensus.found(deadline, request.name, request.threshold).await??))
+    Ok(Json(
+        app.handles
+            .consensus
+            .found(deadline, request.name, request.threshold, request.instead)
+            .await??,
+    ))
 }
 
 /// Which draft.
@@ -108,6 +116,9 @@ struct DraftRequest {
     /// The SHA-256 of the document in its canonical form.
     #[schema(value_type = DigestHex)]
     id: Digest,
+    /// Whether to sign although this node has signed another draft.
+    #[serde(default)]
+    instead: bool,
 }
 
 /// Signs the genesis document that another member drafted.
@@ -125,7 +136,7 @@ async fn sign(
     RequestDeadline(deadline): RequestDeadline,
     Body(request): Body<DraftRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(app.handles.consensus.sign_draft(deadline, request.id).await??))
+    Ok(Json(app.handles.consensus.sign_draft(deadline, request.id, request.instead).await??))
 }
 
 /// Whom a motion is about.

@@ -364,7 +364,7 @@ pub(super) async fn models(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<SeenModels>, ApiError> {
     let mut models = app.handles.inference.models(deadline).await?;
-    models.retain(|model| app.handles.accounts.allows(client, &model.name));
+    models.retain(|model| app.handles.accounts.allows(client, model));
     Ok(Json(SeenModels { models: models.into_iter().map(SeenModel::from).collect() }))
 }
 

@@ -546,7 +546,7 @@ pub(super) async fn tags(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OllamaModels>, ApiError> {
     let mut models = app.handles.inference.models(deadline).await?;
-    models.retain(|model| app.handles.accounts.allows(client, &model.name));
+    models.retain(|model| app.handles.accounts.allows(client, model));
     let all = auto(&models).into_iter().chain(models);
     Ok(Json(OllamaModels { models: all.map(|model| listed(&model)).collect() }))
 }

@@ -1,14 +1,22 @@
 //! Budgets as requests meet them. They are behind a lock and not behind the ledger's mailbox: a reservation must
 //! last as long as its request, which goes on when an actor is restarted, and must end when that is dropped.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tokio::sync::Notify;
+
 use crate::clock;
+use crate::domain::inference::ModelInfo;
+use crate::domain::inference::route::find_model;
 use crate::domain::ledger::{AccessKey, Budgets, Demand, Denial, Posting, Reservation, Usage};
 use crate::domain::rate::ClientAddr;
 use crate::messages::ledger::KeyStatus;
 use crate::metrics::LedgerMeter;
+
+/// Requests of one client that wait for its other ones.
+const WAITING_MAX: usize = 32;
 
 /// The budgets of a node; cheap to clone.
 #[derive(Clone)]
@@ -16,6 +24,9 @@ pub struct Accounts(Arc<AccountsInner>);
 
 struct AccountsInner {
     budgets: Mutex<Budgets>,
+    settled: Notify,
+    /// Held once more by each request of the client that waits.
+    waiting: Mutex<HashMap<ClientAddr, Arc<()>>>,
     meter: LedgerMeter,
     charge: Box<dyn Fn(Posting) + Send + Sync>,
 }
@@ -34,7 +45,7 @@ impl Default for Accounts {
 }
 
 impl Accounts {
-    /// `charge` books what a caller was sent of an answer that was never sealed. It must not wait.
+    /// `charge` books the work for an answer that was never sealed. It must not wait.
     pub fn new(
         budgets: Budgets,
         meter: LedgerMeter,
@@ -42,6 +53,8 @@ impl Accounts {
     ) -> Self {
         Self(Arc::new(AccountsInner {
             budgets: Mutex::new(budgets),
+            settled: Notify::new(),
+            waiting: Mutex::default(),
             meter,
             charge: Box::new(charge),
         }))
@@ -72,33 +85,56 @@ impl Accounts {
         }
     }
 
-    /// Whether a client may name this model.
-    pub fn allows(&self, client: ClientAddr, model: &str) -> bool {
-        self.budgets().key_of(client).is_none_or(|key| key.allows(model))
+    /// The models that a client may name; `None` is all.
+    pub fn models_of(&self, client: ClientAddr) -> Option<Vec<String>> {
+        self.budgets().key_of(client)?.models()
     }
 
-    /// Sets tokens aside for as long as the hold lives.
+    /// Whether a client may use this model, under any of its names.
+    pub fn allows(&self, client: ClientAddr, model: &ModelInfo) -> bool {
+        self.models_of(client)
+            .is_none_or(|all| all.iter().any(|name| find_model([model], name).is_some()))
+    }
+
+    /// Sets tokens aside for as long as the hold lives. While other requests of the client have reserved all that is
+    /// left, it waits for them: most take far less than they could.
     ///
     /// # Errors
     /// [`Denial`].
-    pub fn reserve(
+    pub async fn reserve(
         &self,
         client: ClientAddr,
         demand: Demand<'_>,
     ) -> Result<Arc<TokenHold>, Denial> {
-        let mut budgets = self.budgets();
-        let reservation = budgets.reserve(client, demand, clock::now_ms()).inspect_err(|_| {
-            budgets
-                .account_of(client)
-                .iter()
-                .for_each(|account| self.0.meter.request(account, "denied"));
-        })?;
-        Ok(Arc::new(TokenHold {
-            accounts: self.clone(),
-            client,
-            reservation,
-            state: Mutex::default(),
-        }))
+        let mut place = None;
+        loop {
+            let settled = self.0.settled.notified();
+            let reserved = self.budgets().reserve(client, demand, clock::now_ms());
+            if reserved == Err(Denial::Reserved)
+                && Arc::strong_count(place.get_or_insert_with(|| self.place(client)))
+                    <= WAITING_MAX + 1
+            {
+                settled.await;
+                continue;
+            }
+            let reservation = reserved.inspect_err(|_| {
+                self.budgets()
+                    .account_of(client)
+                    .inspect(|account| self.0.meter.request(account, "denied"));
+            })?;
+            return Ok(Arc::new(TokenHold {
+                accounts: self.clone(),
+                client,
+                reservation,
+                state: Mutex::default(),
+            }));
+        }
+    }
+
+    fn place(&self, client: ClientAddr) -> Arc<()> {
+        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting.retain(|_, held| Arc::strong_count(held) > 1);
+        Arc::clone(waiting.entry(client).or_default())
     }
 }
 
@@ -118,6 +154,7 @@ struct HoldState {
     owed: Option<Posting>,
     is_paid: bool,
     has_failed: bool,
+    is_sent: bool,
 }
 
 impl TokenHold {
@@ -136,7 +173,17 @@ impl TokenHold {
         }
     }
 
-    /// Notes that the request ends without an answer although its caller waits.
+    /// Whether a model has worked for it.
+    pub fn is_owing(&self) -> bool {
+        self.state().owed.is_some()
+    }
+
+    /// Notes that text was sent, which is paid for however the request ends.
+    pub fn sent(&self) {
+        self.state().is_sent = true;
+    }
+
+    /// Notes that the request has failed, and not by what its caller did to a model. Then only sent text is owed.
     pub fn fail(&self) {
         self.state().has_failed = true;
     }
@@ -144,6 +191,7 @@ impl TokenHold {
     fn settle(&self, usage: Usage, outcome: &'static str) {
         let (meter, account) = (&self.accounts.0.meter, &self.reservation.account);
         self.accounts.budgets().settle(&self.reservation, usage.tokens());
+        self.accounts.0.settled.notify_waiters();
         meter.request(account, outcome);
         meter.tokens(account, usage.tokens());
     }
@@ -151,13 +199,13 @@ impl TokenHold {
 
 impl Drop for TokenHold {
     fn drop(&mut self) {
-        let HoldState { owed, is_paid, has_failed } = std::mem::take(&mut *self.state());
-        match owed {
+        let HoldState { owed, is_paid, has_failed, is_sent } = std::mem::take(&mut *self.state());
+        match owed.filter(|_| is_sent || !has_failed) {
             _ if is_paid => {}
             Some(debit) => {
                 let usage = debit.usage;
                 (self.accounts.0.charge)(debit);
-                self.settle(usage, "begun");
+                self.settle(usage, if usage.output_tokens > 0 { "begun" } else { "abandoned" });
             }
             None => self.settle(Usage::default(), if has_failed { "failed" } else { "abandoned" }),
         }

@@ -151,10 +151,12 @@ requests! {
         blocks => Blocks { first: u64 } -> Result<Vec<DecidedBlock>, ConsensusError>;
         /// The last checkpoint of the transparency log that the federation cosigned.
         witnessed => Witnessed {} -> Result<Option<String>, ConsensusError>;
-        /// Drafts and signs a genesis document, whose founders are the present members.
-        found => Found { name: String, threshold: Option<usize> } -> Result<ChainStatus, ConsensusError>;
+        /// Drafts and signs a genesis document, whose founders are the present members. After one draft it signs
+        /// another only if told to do so `instead`.
+        found => Found { name: String, threshold: Option<usize>, instead: bool }
+            -> Result<ChainStatus, ConsensusError>;
         /// Signs the draft of another member.
-        sign_draft => SignDraft { id: Digest } -> Result<ChainStatus, ConsensusError>;
+        sign_draft => SignDraft { id: Digest, instead: bool } -> Result<ChainStatus, ConsensusError>;
         /// Backs a motion. Answers when a block says so.
         back => Back { motion: MotionRequest } -> Result<ChainStatus, ConsensusError>;
         /// Gives up its vote, if it has one, so that the others do not wait for it.

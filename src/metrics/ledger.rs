@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::Metrics;
 
-/// `begun`: some of it was sent and is paid for. `abandoned`: the caller left before that.
+/// `begun`: text was written and is paid for, but not sealed. `abandoned`: the caller left before that.
 const OUTCOMES: [&str; 5] = ["answered", "begun", "abandoned", "failed", "denied"];
 
 /// The metrics of the ledger; cheap to clone.

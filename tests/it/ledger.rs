@@ -315,3 +315,15 @@ async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
     assert_eq!(listed["keys"][1]["tokens_today"], booked["key:1"].1);
     assert!(booked["key:1"].1 < 30 + most, "{booked:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_that_could_each_take_the_whole_budget_wait_for_each_other_under_any_name_of_the_model()
+ {
+    let gateway = gateway(AuthMode::Local).await;
+    let key =
+        key(&gateway.owner, "many", json!({ "tokens_per_day": 2000, "models": [DEMO] })).await;
+    let more = json!({ "max_tokens": 2000, "stop": [" ", "e"], "model": "bizra-demo:latest" });
+    for (status, answer) in join_all((0..5).map(|_| gateway.ask(&key, more.clone()))).await {
+        assert_eq!(status, 200, "{answer}");
+    }
+}

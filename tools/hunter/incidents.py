@@ -109,7 +109,7 @@ class Incident:
             if self.during("flapping actor") or self.during("deployment", looks=1):
                 await self.post(f"/actors/{['envelope', 'identity', 'gossip'][self.seed % 3]}/stop", {})
             if self.random.random() < 0.01 + self.during("sock puppets", 0.3, 1):
-                await self.post(f"/patterns/{pattern['pattern']['id']}/feedback", {"positive": True})
+                await self.post(f"/patterns/{pattern['id']}/feedback", {"positive": True})
 
     async def play(self, program: str, folder: Path, server_port: int, prometheus: str) -> None:
         port, home = free_port(), folder / str(self.seed)

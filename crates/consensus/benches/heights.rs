@@ -9,7 +9,7 @@ mod common;
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use bizra_consensus::context::{Bft, Own, ours, start, theirs};
+use bizra_consensus::context::{Bft, Wrapped, from_library, start, to_library};
 use bizra_consensus::{Moment, Replica};
 use bizra_domain::chain::ChainState;
 use malachite::r#gen::{CoResult, Gen};
@@ -61,15 +61,15 @@ fn library(count: usize) {
                 resume = Resume::Continue;
                 match effect {
                     Effect::SignVote(it, _) => {
-                        resume = Resume::SignedVote(theirs(&it.ballot.sign(id, &keys[at])))
+                        resume = Resume::SignedVote(to_library(&it.ballot.sign(id, &keys[at])))
                     }
                     Effect::SignProposal(it, _) => {
-                        resume = Resume::SignedProposal(theirs(&it.ballot.sign(id, &keys[at])))
+                        resume = Resume::SignedProposal(to_library(&it.ballot.sign(id, &keys[at])))
                     }
                     Effect::VerifySignature(signed, ..) => {
                         let signed =
                             signed.map(|(ConsensusMsg::Vote(it) | ConsensusMsg::Proposal(it))| it);
-                        resume = Resume::SignatureValidity(ours(signed).is_valid(id));
+                        resume = Resume::SignatureValidity(from_library(signed).is_valid(id));
                     }
                     // In the library's favour: these were checked one by one.
                     Effect::VerifyCommitCertificate(..) => {
@@ -77,7 +77,7 @@ fn library(count: usize) {
                     }
                     Effect::GetValue(height, round, ..) => queue.push_back((
                         at,
-                        Input::Propose(LocallyProposedValue::new(height, round, Own(id))),
+                        Input::Propose(LocallyProposedValue::new(height, round, Wrapped(id))),
                     )),
                     Effect::PublishConsensusMsg(message, _) => {
                         let input = match message {

@@ -14,9 +14,9 @@ pub struct Bft;
 
 /// Lends one of our types the library's traits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Own<T>(pub T);
+pub struct Wrapped<T>(pub T);
 
-impl<T: fmt::Display> fmt::Display for Own<T> {
+impl<T: fmt::Display> fmt::Display for Wrapped<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -27,50 +27,50 @@ impl<T: fmt::Display> fmt::Display for Own<T> {
 pub struct Cast {
     /// What is said.
     pub ballot: Ballot,
-    address: Own<PublicKey>,
+    address: Wrapped<PublicKey>,
     vote: NilOrVal<Digest>,
-    value: Own<Digest>,
+    value: Wrapped<Digest>,
 }
 
 impl From<Ballot> for Cast {
     fn from(ballot: Ballot) -> Self {
         let vote = ballot.block.map_or(NilOrVal::Nil, NilOrVal::Val);
         // Read of proposals only, which name a block.
-        let value = Own(ballot.block.unwrap_or([0; 32].into()));
-        Self { ballot, address: Own(ballot.validator), vote, value }
+        let value = Wrapped(ballot.block.unwrap_or([0; 32].into()));
+        Self { ballot, address: Wrapped(ballot.validator), vote, value }
     }
 }
 
 /// A signed ballot for the library.
-pub fn theirs(signed: &SignedBallot) -> SignedMessage<Bft, Cast> {
+pub fn to_library(signed: &SignedBallot) -> SignedMessage<Bft, Cast> {
     SignedMessage::new(signed.ballot.into(), signed.signature)
 }
 
 /// A signed ballot from the library.
-pub fn ours(signed: SignedMessage<Bft, Cast>) -> SignedBallot {
+pub fn from_library(signed: SignedMessage<Bft, Cast>) -> SignedBallot {
     SignedBallot { ballot: signed.ballot, signature: signed.signature }
 }
 
 fn ballot(
     step: BallotStep,
-    Own(height): Own<u64>,
+    Wrapped(height): Wrapped<u64>,
     round: Round,
     value: NilOrVal<Digest>,
-    Own(validator): Own<PublicKey>,
+    Wrapped(validator): Wrapped<PublicKey>,
 ) -> Ballot {
     let (round, block) = (round.as_u32().unwrap_or_default(), value.map(Some).value_or_default());
     Ballot { height, round, step, block, valid_round: None, validator }
 }
 
 impl types::Context for Bft {
-    type Address = Own<PublicKey>;
-    type Height = Own<u64>;
+    type Address = Wrapped<PublicKey>;
+    type Height = Wrapped<u64>;
     type ProposalPart = Self;
     type Proposal = Cast;
-    type Validator = Own<PublicKey>;
-    type ValidatorSet = Own<Vec<Own<PublicKey>>>;
+    type Validator = Wrapped<PublicKey>;
+    type ValidatorSet = Wrapped<Vec<Wrapped<PublicKey>>>;
     type Timeouts = types::LinearTimeouts;
-    type Value = Own<Digest>;
+    type Value = Wrapped<Digest>;
     type Vote = Cast;
     type Extension = ();
     type SigningScheme = Self;
@@ -78,21 +78,21 @@ impl types::Context for Bft {
     /// Each in turn.
     fn select_proposer<'a>(
         &self,
-        Own(all): &'a Self::ValidatorSet,
-        height: Own<u64>,
+        Wrapped(all): &'a Self::ValidatorSet,
+        height: Wrapped<u64>,
         round: Round,
-    ) -> &'a Own<PublicKey> {
+    ) -> &'a Wrapped<PublicKey> {
         let turn = height.0 + u64::from(round.as_u32().unwrap_or_default());
         &all[(turn % all.len() as u64) as usize]
     }
 
     fn new_proposal(
         &self,
-        height: Own<u64>,
+        height: Wrapped<u64>,
         round: Round,
-        value: Own<Digest>,
+        value: Wrapped<Digest>,
         valid_round: Round,
-        by: Own<PublicKey>,
+        by: Wrapped<PublicKey>,
     ) -> Cast {
         let ballot = ballot(BallotStep::Propose, height, round, NilOrVal::Val(value.0), by);
         Ballot { valid_round: valid_round.as_u32(), ..ballot }.into()
@@ -100,28 +100,28 @@ impl types::Context for Bft {
 
     fn new_prevote(
         &self,
-        height: Own<u64>,
+        height: Wrapped<u64>,
         round: Round,
         id: NilOrVal<Digest>,
-        by: Own<PublicKey>,
+        by: Wrapped<PublicKey>,
     ) -> Cast {
         ballot(BallotStep::Prevote, height, round, id, by).into()
     }
 
     fn new_precommit(
         &self,
-        height: Own<u64>,
+        height: Wrapped<u64>,
         round: Round,
         id: NilOrVal<Digest>,
-        by: Own<PublicKey>,
+        by: Wrapped<PublicKey>,
     ) -> Cast {
         ballot(BallotStep::Precommit, height, round, id, by).into()
     }
 }
 
-impl types::Address for Own<PublicKey> {}
+impl types::Address for Wrapped<PublicKey> {}
 
-impl types::Height for Own<u64> {
+impl types::Height for Wrapped<u64> {
     const ZERO: Self = Self(0);
     const INITIAL: Self = Self(1);
     fn increment_by(&self, n: u64) -> Self {
@@ -135,14 +135,14 @@ impl types::Height for Own<u64> {
     }
 }
 
-impl types::Value for Own<Digest> {
+impl types::Value for Wrapped<Digest> {
     type Id = Digest;
     fn id(&self) -> Digest {
         self.0
     }
 }
 
-impl types::Validator<Bft> for Own<PublicKey> {
+impl types::Validator<Bft> for Wrapped<PublicKey> {
     fn address(&self) -> &Self {
         self
     }
@@ -154,45 +154,45 @@ impl types::Validator<Bft> for Own<PublicKey> {
     }
 }
 
-impl types::ValidatorSet<Bft> for Own<Vec<Own<PublicKey>>> {
+impl types::ValidatorSet<Bft> for Wrapped<Vec<Wrapped<PublicKey>>> {
     fn count(&self) -> usize {
         self.0.len()
     }
     fn total_voting_power(&self) -> u64 {
         self.0.len() as u64
     }
-    fn get_by_address(&self, address: &Own<PublicKey>) -> Option<&Own<PublicKey>> {
+    fn get_by_address(&self, address: &Wrapped<PublicKey>) -> Option<&Wrapped<PublicKey>> {
         self.0.iter().find(|key| *key == address)
     }
-    fn get_by_index(&self, index: usize) -> Option<&Own<PublicKey>> {
+    fn get_by_index(&self, index: usize) -> Option<&Wrapped<PublicKey>> {
         self.0.get(index)
     }
 }
 
 impl types::Proposal<Bft> for Cast {
-    fn height(&self) -> Own<u64> {
-        Own(self.ballot.height)
+    fn height(&self) -> Wrapped<u64> {
+        Wrapped(self.ballot.height)
     }
     fn round(&self) -> Round {
         self.ballot.round.into()
     }
-    fn value(&self) -> &Own<Digest> {
+    fn value(&self) -> &Wrapped<Digest> {
         &self.value
     }
-    fn take_value(self) -> Own<Digest> {
+    fn take_value(self) -> Wrapped<Digest> {
         self.value
     }
     fn pol_round(&self) -> Round {
         self.ballot.valid_round.into()
     }
-    fn validator_address(&self) -> &Own<PublicKey> {
+    fn validator_address(&self) -> &Wrapped<PublicKey> {
         &self.address
     }
 }
 
 impl types::Vote<Bft> for Cast {
-    fn height(&self) -> Own<u64> {
-        Own(self.ballot.height)
+    fn height(&self) -> Wrapped<u64> {
+        Wrapped(self.ballot.height)
     }
     fn round(&self) -> Round {
         self.ballot.round.into()
@@ -210,7 +210,7 @@ impl types::Vote<Bft> for Cast {
             VoteType::Precommit
         }
     }
-    fn validator_address(&self) -> &Own<PublicKey> {
+    fn validator_address(&self) -> &Wrapped<PublicKey> {
         &self.address
     }
     fn extension(&self) -> Option<&SignedExtension<Bft>> {
@@ -259,16 +259,16 @@ pub fn start(
     validators: &[PublicKey],
     height: u64,
 ) -> (malachite::State<Bft>, malachite::Input<Bft>) {
-    let validators = Own(validators.iter().copied().map(Own).collect::<Vec<_>>());
+    let validators = Wrapped(validators.iter().copied().map(Wrapped).collect::<Vec<_>>());
     let params = malachite::Params {
-        address: Own(own),
+        address: Wrapped(own),
         threshold_params: types::ThresholdParams::default(),
         // With proposals alone the library takes every value for valid.
         value_payload: types::ValuePayload::ProposalAndParts,
         enabled: true,
     };
     // It is given nothing of later heights, so its queue for them stays empty.
-    let state = malachite::State::new(Bft, Own(height), validators.clone(), params, 1, 1);
+    let state = malachite::State::new(Bft, Wrapped(height), validators.clone(), params, 1, 1);
     let extensions = types::VoteExtensionPolicy::Disabled;
-    (state, malachite::Input::StartHeight(Own(height), validators, false, None, extensions))
+    (state, malachite::Input::StartHeight(Wrapped(height), validators, false, None, extensions))
 }

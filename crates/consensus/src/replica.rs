@@ -6,8 +6,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bizra_domain::chain::{
-    Ballot, Block, ChainError, ChainState, CommitCertificate, DecidedBlock, Equivocation,
-    Operation, SignedBallot, Transaction, quorum,
+    AHEAD_MS_MAX, Ballot, Block, ChainError, ChainState, CommitCertificate, DecidedBlock,
+    Equivocation, Operation, SignedBallot, Transaction, quorum,
 };
 use bizra_domain::identity::{NodeKey, PublicKey};
 
@@ -18,8 +18,12 @@ use crate::{Effects, Moment, ReplicaMessage};
 const REPEAT_MS: u64 = 500;
 /// Messages of one validator that wait for their height. Whoever is further behind fetches blocks.
 const EARLY_MAX: usize = 16;
-/// How far the time of a block may be ahead of the own clock.
-const AHEAD_MS_MAX: i64 = 300_000;
+/// Blocks are kept for good, so each validator's share of them is limited: 8 MiB at once, and 21 MB a day.
+const MS_A_BYTE: i64 = 4;
+const SHARE_MS_MAX: i64 = (8 << 20) * MS_A_BYTE;
+
+/// After an empty block, ballots alone begin no height for so long; or a liar could fill the chain with such.
+const REST_MS: u64 = 10_000;
 
 /// Follows the chain, and votes on its next block if its key is that of a validator.
 pub struct Replica {
@@ -44,6 +48,9 @@ pub struct Replica {
     /// Messages that wait, and whether their transactions are acceptable.
     inbox: BTreeMap<PublicKey, VecDeque<(ReplicaMessage, bool)>>,
     repeat_ms: u64,
+    /// When each validator has its whole share again, by the wall clock (ITU-T I.371).
+    share_whole_ms: BTreeMap<PublicKey, i64>,
+    rest_until_ms: u64,
     effects: Effects,
 }
 
@@ -75,6 +82,8 @@ impl Replica {
             mempool: BTreeMap::new(),
             inbox: BTreeMap::new(),
             repeat_ms: 0,
+            share_whole_ms: BTreeMap::new(),
+            rest_until_ms: 0,
             effects: Effects::default(),
         };
         guard.into_iter().for_each(|ballot| replica.remember(ballot));
@@ -94,7 +103,7 @@ impl Replica {
         (*height > self.chain.height).then_some(reason)
     }
 
-    /// What it has asked to have in the next block. After each block that is nothing.
+    /// What it has asked to have in the next block. It asks again until a block holds that or forbids it.
     pub fn offered(&self) -> Option<&Operation> {
         Some(&self.mempool.get(self.key.public_key())?.operation)
     }
@@ -106,6 +115,12 @@ impl Replica {
     pub fn offer(&mut self, operation: Operation) -> Result<(), ChainError> {
         let (chain, own) = (&self.chain, *self.key.public_key());
         chain.check_operation(&own, &operation)?;
+        if !self.has_share(&own) {
+            return Err(ChainError::Rule(
+                "this node has used up its share of the chain for now; try again in some minutes"
+                    .to_owned(),
+            ));
+        }
         let transaction =
             Transaction::sign(chain.federation, chain.height + 1, operation, &self.key)?;
         self.mempool.insert(own, transaction.clone());
@@ -164,6 +179,11 @@ impl Replica {
             }
             ReplicaMessage::Evidence(evidence) => self.accuse(*evidence),
             message if is_validator && message.height() > Some(height) => {
+                if message.transactions().iter().map(Transaction::bytes).sum::<usize>()
+                    > 2 * self.chain.limits.block_bytes_max
+                {
+                    return;
+                }
                 let waiting = self.inbox.entry(from).or_default();
                 if waiting.len() == EARLY_MAX {
                     waiting.pop_front();
@@ -204,6 +224,12 @@ impl Replica {
         self.effects.messages.push((Some(from), ReplicaMessage::Fetch(self.chain.height + 1)));
     }
 
+    fn has_share(&self, author: &PublicKey) -> bool {
+        self.share_whole_ms
+            .get(author)
+            .is_none_or(|at_ms| at_ms.saturating_sub(self.now.wall_ms) <= SHARE_MS_MAX)
+    }
+
     fn is_forgotten(&self, ballot: &Ballot) -> bool {
         self.guard.is_none_or(|last| last.position() < ballot.position())
     }
@@ -241,8 +267,14 @@ impl Replica {
         self.now = now;
         while self.may_vote() {
             let next = Some(self.chain.height + 1);
+            let is_resting = self.rounds.is_none()
+                && self.mempool.is_empty()
+                && now.steady_ms < self.rest_until_ms;
+            let is_due = |it: &ReplicaMessage| {
+                it.height() == next && (!is_resting || matches!(it, ReplicaMessage::Transaction(_)))
+            };
             let due = self.inbox.values_mut().find_map(|waiting| {
-                waiting.remove(waiting.iter().position(|(message, _)| message.height() == next)?)
+                waiting.remove(waiting.iter().position(|(message, _)| is_due(message))?)
             });
             let is_called =
                 due.as_ref().is_some_and(|it| !matches!(it.0, ReplicaMessage::Transaction(_)));
@@ -271,6 +303,8 @@ impl Replica {
     }
 
     fn judge(&mut self, message: ReplicaMessage, is_acceptable: bool) -> Option<WalEntry> {
+        let is_acceptable =
+            is_acceptable && message.transactions().iter().all(|it| self.has_share(&it.author));
         let is_pooled = |it: &Transaction| self.mempool.get(&it.author) == Some(it);
         match message {
             ReplicaMessage::Transaction(it) => {
@@ -360,7 +394,19 @@ impl Replica {
     /// Leaves the height of a block that the chain now has.
     fn moved_on(&mut self, block: DecidedBlock) {
         self.rounds = None;
-        self.mempool.clear();
+        let own = take(&mut self.mempool).remove(self.key.public_key());
+        let at_ms = block.certificate.header.at_ms;
+        for transaction in &block.transactions {
+            let whole_ms = self.share_whole_ms.entry(transaction.author).or_default();
+            *whole_ms = at_ms.max(*whole_ms) + transaction.bytes() as i64 * MS_A_BYTE;
+        }
+        self.rest_until_ms =
+            if block.transactions.is_empty() { self.now.steady_ms + REST_MS } else { 0 };
+        // At once: it may be its turn, and whoever sent a transaction ahead of time would have that block too.
+        if let Some(own) = own.filter(|own| !block.transactions.contains(own)) {
+            // Whoever offered it learns why not by offering it again.
+            let _ = self.offer(own.operation);
+        }
         self.wal.clear();
         self.effects.wal.clear();
         self.effects.blocks.push(block);

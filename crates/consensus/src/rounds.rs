@@ -21,7 +21,7 @@ use malachite_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::ReplicaMessage;
-use crate::context::{self, Bft, Own, ours, theirs};
+use crate::context::{self, Bft, Wrapped, from_library, to_library};
 
 /// Milliseconds that round 0 waits for its block, and after a split vote for the last votes. Each later round
 /// waits an eighth longer, until slow machines keep up.
@@ -127,8 +127,8 @@ impl Rounds {
         let Ballot { height, round, step, block, validator, .. } = signed.ballot;
         (step, block) == (BallotStep::Propose, Some(id))
             && self.host.is_near(round)
-            && self.core.get_proposer(Own(height), round.into()).0 == validator
-            && !self.core.exceeds_per_round_cap(Own(height), round.into(), &id)
+            && self.core.get_proposer(Wrapped(height), round.into()).0 == validator
+            && !self.core.exceeds_per_round_cap(Wrapped(height), round.into(), &id)
             && self.host.verify(signed)
     }
 
@@ -165,7 +165,7 @@ impl Rounds {
                     && ballot.step != BallotStep::Propose
             };
             let is_whole = votes.len() <= 2 * count && votes.iter().all(is_vote);
-            is_whole.then(|| (first, votes.iter().map(theirs).collect::<Vec<_>>()))
+            is_whole.then(|| (first, votes.iter().map(to_library).collect::<Vec<_>>()))
         };
         Some(match entry {
             WalEntry::Signed(_) => return None,
@@ -204,7 +204,11 @@ impl Rounds {
                 host.wanted = None;
                 let id = block.header.id().ok()?;
                 host.blocks.insert(id, (**block).clone());
-                vec![Input::Propose(LocallyProposedValue::new(height, (*round).into(), Own(id)))]
+                vec![Input::Propose(LocallyProposedValue::new(
+                    height,
+                    (*round).into(),
+                    Wrapped(id),
+                ))]
             }
             WalEntry::Proposal(signed, block, is_valid) => {
                 let (ballot, id) = (signed.ballot, signed.ballot.block?);
@@ -216,13 +220,13 @@ impl Rounds {
                     height,
                     round: ballot.round.into(),
                     valid_round: ballot.valid_round.into(),
-                    proposer: Own(ballot.validator),
-                    value: Own(id),
+                    proposer: Wrapped(ballot.validator),
+                    value: Wrapped(id),
                     validity: Validity::from_bool(*is_valid),
                 };
                 vec![
                     Input::ProposedValue(value, ValueOrigin::Consensus),
-                    Input::Proposal(theirs(signed)),
+                    Input::Proposal(to_library(signed)),
                 ]
             }
         })
@@ -276,7 +280,7 @@ impl RoundsHost {
             }
             Effect::VerifySignature(signed, ..) => {
                 let signed = signed.map(|(ConsensusMsg::Vote(it) | ConsensusMsg::Proposal(it))| it);
-                return Ok(Resume::SignatureValidity(self.verify(&ours(signed))));
+                return Ok(Resume::SignatureValidity(self.verify(&from_library(signed))));
             }
             Effect::VerifyPolkaCertificate(polka, ..) => {
                 return Ok(self.verify_all(polka.votes(&Bft), quorum(count)));
@@ -296,7 +300,7 @@ impl RoundsHost {
                         valid_round: None,
                         validator: vote.address.0,
                     };
-                    theirs(&SignedBallot { ballot, signature: vote.signature })
+                    to_library(&SignedBallot { ballot, signature: vote.signature })
                 });
                 return Ok(self.verify_all(votes, quorum(count)));
             }
@@ -320,20 +324,22 @@ impl RoundsHost {
             Effect::PublishConsensusMsg(SignedConsensusMsg::Proposal(signed), _) => {
                 let block = signed.ballot.block.and_then(|id| self.blocks.get(&id));
                 let block = block.ok_or("it lacks the block that it is to propose")?.clone();
-                self.messages.push(ReplicaMessage::Proposal(ours(signed), Box::new(block)));
+                self.messages.push(ReplicaMessage::Proposal(from_library(signed), Box::new(block)));
             }
             // Sent when they are signed: the library decides by its own last vote before it publishes that.
             Effect::PublishConsensusMsg(SignedConsensusMsg::Vote(_), _) => {}
             Effect::RepublishVote(vote, _)
             | Effect::PublishLivenessMsg(LivenessMsg::Vote(vote), _) => {
-                self.messages.push(ReplicaMessage::Vote(ours(vote)));
+                self.messages.push(ReplicaMessage::Vote(from_library(vote)));
             }
             Effect::PublishLivenessMsg(LivenessMsg::PolkaCertificate(polka), _) => {
-                self.messages.push(ReplicaMessage::Polka(polka.votes(&Bft).map(ours).collect()));
+                self.messages
+                    .push(ReplicaMessage::Polka(polka.votes(&Bft).map(from_library).collect()));
             }
             Effect::PublishLivenessMsg(LivenessMsg::SkipRoundCertificate(round), _)
             | Effect::RepublishRoundCertificate(round, _) => {
-                self.messages.push(ReplicaMessage::Round(round.votes(&Bft).map(ours).collect()));
+                self.messages
+                    .push(ReplicaMessage::Round(round.votes(&Bft).map(from_library).collect()));
             }
             // Each proposal carries its block.
             Effect::RestreamProposal(..) => {}
@@ -354,7 +360,7 @@ impl RoundsHost {
         if ballot.step != BallotStep::Propose {
             self.messages.push(ReplicaMessage::Vote(signed));
         }
-        Ok(theirs(&signed))
+        Ok(to_library(&signed))
     }
 
     /// Whether a round is near enough for anything to be kept of it.
@@ -387,8 +393,9 @@ impl RoundsHost {
         needed: usize,
     ) -> Resume<Bft> {
         let mut voters = BTreeSet::new();
-        let are_valid =
-            votes.map(ours).all(|vote| voters.insert(vote.ballot.validator) && self.verify(&vote));
+        let are_valid = votes
+            .map(from_library)
+            .all(|vote| voters.insert(vote.ballot.validator) && self.verify(&vote));
         let holds = are_valid && voters.len() >= needed;
         Resume::CertificateValidity(
             holds.then_some(()).ok_or(CertificateError::VerificationError(None)),

@@ -287,3 +287,79 @@ fn a_block_from_the_future_gets_no_vote() {
         None
     );
 }
+
+/// Has four replicas talk for three seconds. The last one sends each the `lie` for the height after their next.
+fn talk(
+    four: &Four,
+    offer: Option<Operation>,
+    lie: impl Fn(u64) -> ReplicaMessage,
+) -> Vec<DecidedBlock> {
+    let keys = four.chain.keys();
+    let mut all: Vec<_> = four
+        .keys
+        .iter()
+        .map(|key| Replica::new(key.clone(), four.chain.clone(), Vec::new(), None))
+        .collect();
+    let mut queue: Vec<_> = (0..4)
+        .map(|from| (from, all[0].status_for(&keys[0])))
+        .chain([(3, lie(1)), (3, lie(2))])
+        .collect();
+    let (mut blocks, mut offer) = (Vec::new(), offer);
+    for steady_ms in (0..3000).step_by(50) {
+        let (now, sent) = (Moment { wall_ms: 0, steady_ms }, std::mem::take(&mut queue));
+        for (at, replica) in all.iter_mut().enumerate() {
+            sent.iter()
+                .filter(|it| it.0 != at)
+                .for_each(|(from, it)| replica.receive(now, keys[*from], it.clone(), true));
+            offer.take().into_iter().for_each(|it| replica.offer(it).unwrap());
+            let effects = replica.poll(now);
+            queue.extend(effects.messages.into_iter().map(|(_, message)| (at, message)));
+            for block in effects.blocks.into_iter().filter(|_| at == 0) {
+                queue.push((3, lie(block.certificate.header.height + 2)));
+                blocks.push(block);
+            }
+        }
+    }
+    blocks
+}
+
+#[test]
+fn who_always_comes_first_keeps_nobody_out_of_the_chain() {
+    let four = Four::new();
+    let early = |height| {
+        Transaction::sign(four.chain.federation, height, something(height), &four.keys[3]).unwrap()
+    };
+    let blocks = talk(&four, Some(something(0)), |height| {
+        ReplicaMessage::Transaction(Box::new(early(height)))
+    });
+    let holds =
+        |block: &&DecidedBlock| block.transactions.iter().any(|it| it.operation == something(0));
+    assert_eq!(
+        (blocks[..5].iter().filter(holds).count(), blocks.iter().filter(holds).count()),
+        (1, 1)
+    );
+}
+
+#[test]
+fn nobody_fills_the_chain_with_empty_blocks_or_their_own() {
+    let mut four = Four::new();
+    let vote = four.ballot(&four.keys[3], BallotStep::Prevote, &four.block(3, something(0)));
+    assert_eq!(
+        talk(&four, None, |height| ReplicaMessage::Vote(SignedBallot {
+            ballot: Ballot { height, ..vote.ballot },
+            ..vote
+        }))
+        .len(),
+        1
+    );
+
+    let mut replica = Replica::new(four.keys[0].clone(), four.chain.clone(), Vec::new(), None);
+    let from = *four.keys[1].public_key();
+    while replica.offer(something(0)).is_ok() {
+        let block = four.decide(four.block(0, something(1))).unwrap();
+        replica.receive(Moment::default(), from, ReplicaMessage::Blocks(vec![block]), true);
+        assert!(replica.chain().height < 4096);
+    }
+    replica.poll(Moment { wall_ms: 60_000, steady_ms: 0 });
+    replica.offer(something(0)).unwrap();
+}

@@ -26,6 +26,9 @@ pub use block::{
 };
 pub use genesis::{ChainLimits, Genesis, GenesisError, SignedGenesis};
 
+/// How far the time of a block or a genesis document may be ahead of the clock of whoever signs it.
+pub const AHEAD_MS_MAX: i64 = 300_000;
+
 /// Open motions that one validator backs; for one more it leaves the oldest.
 const BACKED_MAX: usize = 8;
 /// Logs of one validator. It gets another one when its store is copied.
@@ -365,6 +368,10 @@ impl ChainState {
                 Motion::Admit(new) => self.validators.push(new.clone()),
                 Motion::Constitution(digest) => self.constitution = *digest,
                 Motion::Expel(gone) => {
+                    // The way out for a validator that lost entries, and against one that took the name of another's log.
+                    if *gone != backer {
+                        self.logs.retain(|_, log| log.author != *gone);
+                    }
                     self.validators.retain(|validator| validator.key != *gone);
                     self.motions.iter_mut().for_each(|open| open.backers.retain(|key| key != gone));
                 }

@@ -59,7 +59,7 @@ struct Submission {
 pub(super) struct Driver {
     actor: ConsensusActor,
     /// Held by whatever still writes for this incarnation, so that the next one waits for it.
-    lease: Arc<OwnedMutexGuard<()>>,
+    writer_lock: Arc<OwnedMutexGuard<()>>,
     began: Instant,
     /// Without its network.
     view: Option<MemberView>,
@@ -73,6 +73,8 @@ pub(super) struct Driver {
     drafts: BTreeMap<PublicKey, SignedGenesis>,
     /// The last block of each member, and when it said so.
     heights: BTreeMap<PublicKey, (u64, Instant)>,
+    /// Members that follow another genesis document, or none.
+    outsiders: BTreeSet<PublicKey>,
     witnessing: witness::Witnessing,
 }
 
@@ -80,8 +82,9 @@ impl Driver {
     /// Returns only when the disk fails.
     pub(super) async fn run(actor: ConsensusActor) -> Result<(), Failure> {
         let setup = actor.chain.clone();
-        let lease = Arc::new(Arc::clone(&setup.lease).lock_owned().await);
-        let (mut orders, mut views) = (setup.taken.lock().await, setup.membership.subscribe());
+        let writer_lock = Arc::new(Arc::clone(&setup.writer_lock).lock_owned().await);
+        let (mut orders, mut views) =
+            (setup.order_receiver.lock().await, setup.membership.subscribe());
         if views.borrow().is_some() {
             // What an earlier incarnation handed to the store is read too.
             actor.store.flush().await?;
@@ -89,7 +92,7 @@ impl Driver {
         let kept = actor.store.run_blocking(Store::chain).await?;
         let mut driver = Self {
             actor,
-            lease,
+            writer_lock,
             began: Instant::now(),
             view: None,
             links: Links::default(),
@@ -99,6 +102,7 @@ impl Driver {
             submissions: VecDeque::new(),
             drafts: BTreeMap::new(),
             heights: BTreeMap::new(),
+            outsiders: BTreeSet::new(),
             witnessing: witness::Witnessing::default(),
         };
         let (arrived, mut arrivals) = mpsc::channel(ARRIVALS_MAX);
@@ -112,7 +116,7 @@ impl Driver {
                 biased;
                 _ = views.changed() => {
                     let Some(view) = views.borrow_and_update().clone() else { continue };
-                    driver.links = Links::new(&driver.actor, &view, arrived.clone());
+                    driver.links.update(&driver.actor, &view, &arrived);
                     let mut view = view;
                     view.network = None;
                     driver.look_at(view).await?;
@@ -143,10 +147,6 @@ impl Driver {
         Some(*self.view.as_ref()?.key.public_key())
     }
 
-    fn members(&self) -> Vec<Validator> {
-        self.view.iter().flat_map(MemberView::members).collect()
-    }
-
     fn send(&self, to: Option<PublicKey>, message: ChainMessage) {
         self.links.send(to, &(self.federation(), message));
     }
@@ -175,6 +175,7 @@ impl Driver {
         self.view = Some(view);
         let members = self.links.members();
         self.drafts.retain(|member, _| members.contains(member));
+        self.outsiders.retain(|member| members.contains(member));
         self.heights.retain(|member, _| members.contains(member));
         self.start_replica().await
     }
@@ -187,14 +188,21 @@ impl Driver {
             return Ok(());
         }
         let path = self.actor.chain.data_dir.join(guard_name(state.federation));
+        let shown = path.display().to_string();
+        let damaged = |error| {
+            format!(
+                "{shown} is damaged ({error}). It is safe to remove unless an older node.redb was put back too"
+            )
+        };
         let guard = match run_blocking(move || private_file::read(&path, GUARD_BYTES_MAX)).await {
             Err(error) if error.is_absent() => None,
-            read => Some(serde_json::from_slice::<Ballot>(&read?)?),
+            read => Some(serde_json::from_slice::<Ballot>(&read?).map_err(damaged)?),
         };
         let guard = guard.filter(|ballot| ballot.validator == *view.key.public_key());
         let wal = self.actor.store.run_blocking(Store::wal).await?;
         self.wal_entries = wal.len();
         self.actor.meter.reached(state.height);
+        self.actor.chain.validators.store(state.keys().into());
         self.replica = Some(Replica::new(Arc::clone(&view.key), state.clone(), wal, guard));
         Ok(())
     }
@@ -261,17 +269,26 @@ impl Driver {
         self.start_replica().await
     }
 
-    /// Whether to follow a document that this node did not sign: its invitation named it, or most members signed.
+    /// Whether the invitation of this node named the document. No number of members binds it to one: a single
+    /// member can bring as many more as it likes.
     fn is_binding(&self, signed: &SignedGenesis) -> bool {
-        let (Ok(id), Some(view)) = (signed.verify(), &self.view) else { return false };
-        let members = self.members();
-        let signers = signed.signers().into_iter().filter(|it| members.contains(it)).count();
-        view.invited_to.map_or(2 * signers > members.len(), |named| named == id)
+        self.view
+            .as_ref()
+            .and_then(|view| view.invited_to)
+            .is_some_and(|id| signed.verify() == Ok(id))
     }
 
     async fn receive(&mut self, arrival: Arrival) -> Result<(), Failure> {
-        let Arrival { from, letter: (theirs, message), objection } = arrival;
+        let Arrival { from, letter: (theirs, message), verdict } = arrival;
+        if !self.links.members().contains(&from) {
+            return Ok(());
+        }
         let (ours, now) = (self.federation(), self.now());
+        if ours == theirs {
+            self.outsiders.remove(&from);
+        } else {
+            self.outsiders.insert(from);
+        }
         match message {
             ChainMessage::Genesis(signed) => {
                 if self.is_own(&signed) || ours.is_none() && self.is_binding(&signed) {
@@ -284,17 +301,17 @@ impl Driver {
             _ if ours.is_none() => self.send(Some(from), ChainMessage::WantGenesis),
             _ if ours != theirs => {}
             ChainMessage::Replica(message) => {
-                match (&*message, &objection) {
+                match (&*message, &verdict) {
                     (ReplicaMessage::Status { height, .. }, _) => {
                         _ = self.heights.insert(from, (*height, Instant::now()))
                     }
-                    (ReplicaMessage::Transaction(_), Some(it)) => {
+                    (ReplicaMessage::Transaction(_), Err(Some(it))) => {
                         self.send(Some(from), ChainMessage::Objection(it.clone()))
                     }
                     _ => {}
                 }
                 if let Some(replica) = &mut self.replica {
-                    replica.receive(now, from, *message, objection.is_none());
+                    replica.receive(now, from, *message, verdict.is_ok());
                 }
             }
             ChainMessage::Objection(objection) => self.count_objection(from, objection),
@@ -327,6 +344,7 @@ impl Driver {
         let effects = replica.poll(now);
         if !effects.blocks.is_empty() {
             self.kept.state = Some(replica.chain().clone());
+            self.actor.chain.validators.store(replica.chain().keys().into());
         }
         self.carry_out(effects).await?;
 
@@ -366,10 +384,11 @@ impl Driver {
         }
         self.actor.store.write_rows(batch).await?;
         if let Some(guard) = guard {
-            let (lease, dir) = (Arc::clone(&self.lease), self.actor.chain.data_dir.clone());
+            let (writer_lock, dir) =
+                (Arc::clone(&self.writer_lock), self.actor.chain.data_dir.clone());
             let json = serde_json::to_vec(&guard)?;
             run_blocking(move || {
-                let _lease = lease;
+                let _writer_lock = writer_lock;
                 private_file::write(&dir, &guard_name(federation), &json)
             })
             .await?;
@@ -411,7 +430,7 @@ impl Driver {
             return Ok(());
         }
         if let Some(Validator { identity, name, .. }) =
-            self.members().into_iter().find(|it| it.key == key)
+            self.actor.members().into_iter().find(|it| it.key == key)
         {
             let ConsensusActor { store, gates, events, now_ms, .. } = &self.actor;
             warn!(actor = NAME, name, "a validator signed two ballots for one step");

@@ -7,7 +7,7 @@ use crate::actors::consensus::driver::ChainOrder;
 use crate::actors::consensus::{ConsensusActor, unavailable};
 use crate::adapters::p2p::membership::MemberView;
 use crate::domain::chain::{
-    ChainLimits, Genesis, Motion, Operation, SignedGenesis, Validator, quorum,
+    AHEAD_MS_MAX, ChainLimits, Genesis, Motion, Operation, SignedGenesis, Validator, quorum,
 };
 use crate::domain::digest::Digest;
 use crate::domain::identity::KeyUse;
@@ -21,7 +21,7 @@ fn conflict(reason: impl ToString) -> ConsensusError {
 }
 
 impl ConsensusActor {
-    fn members(&self) -> Vec<Validator> {
+    pub(super) fn members(&self) -> Vec<Validator> {
         self.chain.membership.borrow().iter().flat_map(MemberView::members).collect()
     }
 
@@ -29,6 +29,7 @@ impl ConsensusActor {
         &self,
         name: String,
         threshold: Option<usize>,
+        instead: bool,
         deadline: Deadline,
     ) -> Result<ChainStatus, ConsensusError> {
         let founders = self.members();
@@ -48,6 +49,7 @@ impl ConsensusActor {
             genesis.into_iter().chain(drafts).filter(is_same).min_by_key(|it| it.genesis.at_ms);
         self.countersign(
             known.unwrap_or(SignedGenesis { genesis: new, signatures: BTreeMap::new() }),
+            instead,
             deadline,
         )
         .await
@@ -56,6 +58,7 @@ impl ConsensusActor {
     pub(super) async fn sign_draft(
         &self,
         id: Digest,
+        instead: bool,
         deadline: Deadline,
     ) -> Result<ChainStatus, ConsensusError> {
         let ChainStatus { genesis, drafts, .. } = self.status(deadline).await?;
@@ -64,28 +67,42 @@ impl ConsensusActor {
             conflict("no member has signed such a document; bizra genesis lists them")
         })?;
         let members = self.members();
-        if !draft.genesis.founders.iter().all(|founder| members.contains(founder)) {
+        if draft.verify().is_err()
+            && !draft.genesis.founders.iter().all(|founder| members.contains(founder))
+        {
             return Err(conflict(
                 "it names founders that are no members here, or have other keys by now",
             ));
         }
-        self.countersign(draft, deadline).await
+        self.countersign(draft, instead, deadline).await
     }
 
     async fn countersign(
         &self,
         mut draft: SignedGenesis,
+        instead: bool,
         deadline: Deadline,
     ) -> Result<ChainStatus, ConsensusError> {
         let id = draft.genesis.id().map_err(conflict)?;
+        let status = self.status(deadline).await?;
+        let has_other = status.federation.is_none()
+            && status.genesis.is_some_and(|it| it.genesis != draft.genesis);
+        if has_other && !instead {
+            return Err(conflict(
+                "this node has signed another draft, and that signature stays good: if both get enough, there are two federations. Agree on one, then repeat this with --instead",
+            ));
+        }
         // No block may be older than it.
-        if draft.genesis.at_ms > (self.now_ms)().saturating_add(300_000) {
+        if draft.genesis.at_ms > (self.now_ms)().saturating_add(AHEAD_MS_MAX) {
             return Err(conflict(
                 "it is dated in the future; bizra doctor --network compares the clocks",
             ));
         }
         let signed = self.sign(KeyUse::Genesis, id.as_bytes(), deadline).await?;
-        if !draft.genesis.founders.iter().any(|it| it.identity == signed.public_key) {
+        // Who is no founder may still follow what is founded; its signature is dropped.
+        if draft.verify().is_err()
+            && !draft.genesis.founders.iter().any(|it| it.identity == signed.public_key)
+        {
             return Err(conflict("the identity of this node is not among its founders"));
         }
         draft.signatures.insert(signed.public_key, signed.signature);
@@ -105,7 +122,14 @@ impl ConsensusActor {
         let motion = match request {
             MotionRequest::Constitution => Motion::Constitution(self.gates.constitution().digest()),
             MotionRequest::Admit(id) => {
-                let member = self.members().into_iter().find(|it| it.identity.node_id() == id);
+                // A machine that was restored has its identity twice: the entry that joined last is alive.
+                let entries =
+                    self.chain.membership.borrow().as_ref().map(|view| view.roster.entries());
+                let same = entries
+                    .into_iter()
+                    .flatten()
+                    .filter(|it| it.is_member && it.card.public_key.starts_with(&id.to_hex()));
+                let member = same.max_by_key(|it| it.version).and_then(|it| it.card.validator());
                 Motion::Admit(
                     member.ok_or_else(|| conflict("it is no member; bizra peers lists them"))?,
                 )

@@ -14,7 +14,7 @@ use crate::adapters::p2p::membership::MemberView;
 use crate::adapters::p2p::{FrameStream, P2pError, P2pNetwork};
 use crate::domain::chain::SignedGenesis;
 use crate::domain::digest::Digest;
-use crate::domain::gossip::roster::{MEMBERS_MAX, MemberCard, transport_key};
+use crate::domain::gossip::roster::{MemberCard, transport_key};
 use crate::domain::identity::PublicKey;
 
 /// Each frame is a list of [`Letter`]s and is acknowledged.
@@ -45,41 +45,60 @@ pub(super) enum ChainMessage {
 /// A message, and the founded federation that its sender follows.
 pub(super) type Letter = (Option<Digest>, ChainMessage);
 
-/// A letter that came, and what the gates have against it.
+/// A letter that came, and what the gates say of it.
 #[derive(Debug)]
 pub(super) struct Arrival {
     pub(super) from: PublicKey,
     pub(super) letter: Letter,
-    pub(super) objection: Option<Objection>,
+    /// An error without an objection: they could not or need not say.
+    pub(super) verdict: Result<(), Option<Objection>>,
 }
 
-/// The streams of one view. Dropped, they end.
+/// The streams over one network. Dropped, they end.
 #[derive(Debug, Default)]
 pub(super) struct Links {
-    outboxes: HashMap<PublicKey, mpsc::Sender<Letter>>,
-    tasks: Vec<AbortOnDropHandle<()>>,
+    outboxes: HashMap<PublicKey, Outbox>,
+    accepting: Option<(P2pNetwork, AbortOnDropHandle<()>)>,
+}
+
+#[derive(Debug)]
+struct Outbox {
+    card: MemberCard,
+    letters: mpsc::Sender<Letter>,
+    _writing: AbortOnDropHandle<()>,
 }
 
 impl Links {
-    /// Streams are opened when there is something to say.
-    pub(super) fn new(
+    /// Follows a change, and leaves the streams of those alone whom it does not concern. Streams are opened when
+    /// there is something to say.
+    pub(super) fn update(
+        &mut self,
         actor: &ConsensusActor,
         view: &MemberView,
-        arrivals: mpsc::Sender<Arrival>,
-    ) -> Self {
-        let mut links = Self::default();
-        let Some(network) = &view.network else { return links };
-        for card in view.roster.members().map(|member| member.card.clone()) {
-            if let Some(key) =
-                transport_key(&card.peer_id).filter(|key| key != view.key.public_key())
-            {
-                let (outbox, letters) = mpsc::channel(OUTBOX_MAX);
-                links.outboxes.insert(key, outbox);
-                links.tasks.push(spawn(write(network.clone(), card, letters)));
-            }
+        arrivals: &mpsc::Sender<Arrival>,
+    ) {
+        if self.accepting.as_ref().map(|(network, _)| network) != view.network.as_ref() {
+            *self = Self::default();
         }
-        links.tasks.push(spawn(accept(actor.clone(), network.clone(), links.members(), arrivals)));
-        links
+        let Some(network) = &view.network else { return };
+        self.accepting.get_or_insert_with(|| {
+            (network.clone(), spawn(accept(actor.clone(), network.clone(), arrivals.clone())))
+        });
+        self.outboxes.retain(|_, outbox| view.roster.members().any(|it| it.card == outbox.card));
+        for card in view.roster.members().map(|member| &member.card) {
+            let Some(key) = transport_key(&card.peer_id).filter(|key| key != view.key.public_key())
+            else {
+                continue;
+            };
+            self.outboxes.entry(key).or_insert_with(|| {
+                let (letters, waiting) = mpsc::channel(OUTBOX_MAX);
+                Outbox {
+                    card: card.clone(),
+                    letters,
+                    _writing: spawn(write(network.clone(), card.clone(), waiting)),
+                }
+            });
+        }
     }
 
     pub(super) fn members(&self) -> Vec<PublicKey> {
@@ -89,7 +108,7 @@ impl Links {
     /// Sends to one member, or to all.
     pub(super) fn send(&self, to: Option<PublicKey>, letter: &Letter) {
         for (_, outbox) in self.outboxes.iter().filter(|(key, _)| to.is_none_or(|to| to == **key)) {
-            let _ = outbox.try_send(letter.clone());
+            let _ = outbox.letters.try_send(letter.clone());
         }
     }
 }
@@ -121,22 +140,19 @@ async fn write(network: P2pNetwork, to: MemberCard, mut outbox: mpsc::Receiver<L
     }
 }
 
-async fn accept(
-    actor: ConsensusActor,
-    network: P2pNetwork,
-    members: Vec<PublicKey>,
-    arrivals: mpsc::Sender<Arrival>,
-) {
+async fn accept(actor: ConsensusActor, network: P2pNetwork, arrivals: mpsc::Sender<Arrival>) {
     let mut incoming = loop {
         match network.accept(PROTOCOL) {
             Ok(incoming) => break incoming,
-            // The task of the view before has not ended yet.
+            // That of the last incarnation has not ended yet.
             Err(_) => sleep(RETRY_PAUSE / 10).await,
         }
     };
     // A member's new stream ends its old one.
     let mut readers = HashMap::new();
     while let Some((peer_id, frames)) = incoming.next().await {
+        let members: Vec<_> = actor.members().into_iter().map(|it| it.key).collect();
+        readers.retain(|key, _| members.contains(key));
         if let Some(from) = transport_key(&peer_id).filter(|key| members.contains(key)) {
             let reading = read(actor.clone(), from, frames, arrivals.clone());
             readers.insert(from, spawn(async { drop(reading.await) }));
@@ -154,16 +170,13 @@ async fn read(
     loop {
         let letters: Vec<Letter> = frames.receive_question().await?;
         for letter in letters.into_iter().take(FRAME_LETTERS_MAX) {
-            let mut objection = None;
-            if let (_, ChainMessage::Replica(message)) = &letter {
-                for transaction in message.transactions().iter().take(MEMBERS_MAX) {
-                    objection = objection.or(actor.object_to(transaction).await);
+            let verdict = match &letter {
+                (_, ChainMessage::Replica(message)) => {
+                    actor.judge_all(from, message.transactions()).await
                 }
-            }
-            arrivals
-                .send(Arrival { from, letter, objection })
-                .await
-                .map_err(|_| P2pError::Ended)?;
+                _ => Ok(()),
+            };
+            arrivals.send(Arrival { from, letter, verdict }).await.map_err(|_| P2pError::Ended)?;
         }
     }
 }

@@ -36,6 +36,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(15);
 /// Rounds from one receipt to the next, each of which both sides write to their disks.
 const RECEIPT_ROUNDS: u64 = 5;
 
+/// How far the version of an entry may be ahead: a century, for any wrong clock. No removal could follow the last number.
+const AHEAD_MS_MAX: u64 = 100 * 365 * 86_400_000;
+
 /// Members through which this node can be reached if not directly.
 const DETOURS_MAX: usize = 2;
 
@@ -318,6 +321,7 @@ impl Federation {
     }
 
     async fn merge(&self, network: &P2pNetwork, mut members: Vec<Member>) {
+        members.retain(|entry| entry.version <= clock::shown_ms() + AHEAD_MS_MAX);
         let has_vote = self.voters().await;
         members.retain(|entry| entry.is_member || !has_vote(&entry.card.peer_id));
         let own = network.peer_id();

@@ -16,9 +16,9 @@ use crate::actor::Failure;
 use crate::actors::gossip::{GossipActor, NAME};
 use crate::adapters::p2p::membership::MemberView;
 use crate::adapters::p2p::{P2pError, P2pNetwork};
+use crate::adapters::store::KeptChain;
 use crate::clock;
 use crate::domain::bytes::{from_hex, to_hex};
-use crate::domain::chain::ChainState;
 use crate::domain::digest::{Digest, domain_separated_digest};
 use crate::domain::gossip::checks::CheckRecord;
 use crate::domain::gossip::roster::{MemberCard, Roster, RosterChange, transport_key};
@@ -197,24 +197,22 @@ impl Federation {
         self.actor.membership.send_if_modified(|shown| std::mem::replace(shown, view) != *shown);
     }
 
-    /// What the federation has decided, if it is founded.
-    async fn chain(&self) -> Result<Option<ChainState>, FederationError> {
+    /// What the federation has decided.
+    async fn chain(&self) -> Result<KeptChain, FederationError> {
         let chain =
             self.actor.store.run_blocking(|store| store.chain()).await.map_err(unavailable)?;
         let term = self.kept.lock().await.term;
-        Ok(chain.state.filter(|_| chain.term == term))
+        Ok(if chain.term == term { chain } else { KeptChain::default() })
     }
 
     /// Tells of a peer id whether it has a vote. No member removes such a one, or one liar could cut off all who
     /// would outvote it.
     pub(super) async fn voters(&self) -> impl Fn(&str) -> bool + use<> {
-        let chain = self.chain().await;
-        move |peer_id| match &chain {
-            Ok(chain) => chain
-                .as_ref()
-                .zip(transport_key(peer_id))
-                .is_some_and(|(chain, key)| chain.validator(&key).is_some()),
-            Err(_) => true,
+        let keys =
+            self.chain().await.map(|chain| chain.state.map(|it| it.keys()).unwrap_or_default());
+        move |peer_id| {
+            keys.as_ref()
+                .map_or(true, |keys| transport_key(peer_id).is_some_and(|key| keys.contains(&key)))
         }
     }
 
@@ -398,7 +396,7 @@ impl Federation {
             addresses: card.addresses.clone(),
             secret: to_hex(&secret),
             expires_ms,
-            genesis: self.chain().await?.map(|chain| chain.federation),
+            genesis: self.chain().await?.state.map(|chain| chain.federation),
         };
         let digest = domain_separated_digest(invitation.secret.as_bytes()).to_hex();
         self.change(|kept| {
@@ -471,7 +469,8 @@ impl Federation {
 
     pub(super) async fn leave(&self) -> Result<(), FederationError> {
         let network = self.network.borrow().clone();
-        if let Some(network) = network {
+        // A copy must not speak for the original.
+        if let Some(network) = network.filter(|_| self.actor.store.copied_ms().is_none()) {
             let (own, roster) = (network.peer_id(), self.roster().await);
             let told = roster.members().filter(|it| it.card.peer_id != own).map(async |member| {
                 // Who is away learns it from the others.
@@ -505,7 +504,9 @@ impl Federation {
     pub(super) async fn remove(&self, node_id: NodeId) -> Result<Peer, FederationError> {
         let unknown = || FederationError::Unknown(node_id.to_hex());
         let peers = self.view().await.peers;
-        let peer = peers.into_iter().find(|peer| peer.node_id == node_id.to_hex());
+        let peer = peers.into_iter().filter(|peer| peer.node_id == node_id.to_hex());
+        // A machine that was restored is there twice.
+        let peer = peer.min_by_key(|peer| peer.last_seen);
         let peer = peer.ok_or_else(unknown)?;
         let network = self.network.borrow().clone().ok_or_else(unknown)?;
         let peer_id = peer.peer_id.clone().unwrap_or_default();

@@ -244,29 +244,29 @@ impl<'r> Attempts<'r> {
             .generate(self.deadline, Box::new(request.clone()), sender, until)
             .instrument(span.clone());
         self.machine = backend.addr.machine();
+        let (mut model, mut input, mut output) =
+            (request.model.clone().unwrap_or_default(), estimate::prompt_tokens(request), 0);
+        // Or whoever hangs up before the last token would never pay.
+        let owe = |model: &str, input, output| {
+            self.hold
+                .bill(&self.machine, model, Usage::of_request(input, 0, output, began.elapsed()))
+                .owe()
+        };
+        owe(&model, input, output);
         let show = async {
-            let (mut model, mut input, mut output) =
-                (request.model.clone().unwrap_or_default(), None, 0);
             while let Some(piece) = pieces.recv().await {
                 match &piece {
                     AnswerPiece::Begun { model: name, prompt_tokens } => {
-                        (model, input) = (name.clone(), Some(*prompt_tokens))
+                        (model, input) = (name.clone(), *prompt_tokens)
                     }
-                    // Or whoever hangs up before the last token would never pay.
                     AnswerPiece::Text(text) | AnswerPiece::Thought(text) => {
                         self.has_shown = true;
+                        self.hold.sent();
                         output =
                             (output + estimate::answer_tokens(text, 1)).min(request.max_tokens);
-                        let input = *input.get_or_insert_with(|| estimate::prompt_tokens(request));
-                        self.hold
-                            .bill(
-                                &self.machine,
-                                &model,
-                                Usage::of_request(input, 0, output, began.elapsed()),
-                            )
-                            .owe();
                     }
                 }
+                owe(&model, input, output);
                 if let Some(progress) = &self.progress {
                     // That nobody listens any more is noticed by the caller of this.
                     let _ = progress.send(Progress::Piece(piece)).await;

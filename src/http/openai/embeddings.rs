@@ -181,13 +181,12 @@ pub(in crate::http) async fn embed(
     let began = Instant::now();
     let bytes: usize = texts.iter().map(String::len).sum();
     let (model, tokens) = (&app.embedder.id().name, bytes.div_ceil(TOKEN_BYTES));
-    let reserve = || {
-        app.handles
-            .accounts
-            .reserve(client, Demand { model: Some(model), input_max: tokens, output_max: 0 })
-    };
+    let demand = Demand { model: Some(model), input_max: tokens, output_max: 0 };
     // Vectors have no envelope to be booked with, and only a budget is worth a flush of their own.
-    let hold = matches!(client, ClientAddr::Key(_)).then(reserve).transpose()?;
+    let hold = match client {
+        ClientAddr::Key(_) => Some(app.handles.accounts.reserve(client, demand).await?),
+        _ => None,
+    };
     let place = timeout_at(deadline.instant(), app.embedding_place()).await;
     // Held until the work has ended, also when its caller has left before.
     let place = place.map_err(|_| ApiError::timeout())?;

@@ -116,7 +116,7 @@ pub(in crate::http) async fn list(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OpenAiModels>, ApiError> {
     let mut models = seen(&app, deadline).await?;
-    models.retain(|model| app.handles.accounts.allows(client, &model.name));
+    models.retain(|model| app.handles.accounts.allows(client, model));
     Ok(Json(OpenAiModels { object: "list", data: listing(&app, models), has_more: false }))
 }
 

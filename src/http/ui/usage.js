@@ -12,9 +12,9 @@ const Table = ({ title, header, rows }) => rows?.length > 0 && html`<h2>${title}
   </table>
   ${rows.length > ROWS_MAX && html`<p class="quiet">And ${rows.length - ROWS_MAX} more that used less.</p>`}`;
 
-function budget({ name, expired, tokens_today: spent, terms: { tokens_per_day: most } }) {
+function budget({ name, expired, tokens_today: spent, terms: { tokens_per_day: most, fallback_model: fallback } }) {
   if (expired || most == null) return expired ? "expired" : "no limit";
-  return html`<meter value=${spent} max=${most} high=${0.9 * most} aria-label="Budget of ${name}"></meter> ${most.toLocaleString()}`;
+  return html`<meter value=${spent} max=${most} high=${0.9 * most} aria-label="Budget of ${name}"></meter> ${most.toLocaleString()}${spent >= most && (fallback ? `, spent: ${fallback} answers` : ", spent")}`;
 }
 
 export function Usage() {
@@ -26,9 +26,9 @@ export function Usage() {
     <h1>Usage</h1>
     <p>Give each person or program a key with a budget: <code>bizra keys create NAME --tokens-per-day 100000</code></p>
     <${Problem} error=${error} />
-    <${Table} title="Keys" header=${["Name", "Tokens today", "Budget"]} rows=${most(keys?.map((key) => [key.name, key.tokens_today, budget(key)]))} />
+    <${Table} title="Keys" header=${["Name", "Tokens today", "Budget"]} rows=${most(keys?.map((key) => [key.terms.member ? `${key.name} (a machine)` : key.name, key.tokens_today, budget(key)]))} />
     <${Table} title="The last 30 days" header=${["Who", "Tokens", "Requests", "Model"]}
       rows=${most(data?.usage.map((it) => [it.account, it.input_tokens + it.output_tokens, it.requests, it.machine === "local" ? it.model : `${it.model} of ${it.machine}`]))} />
-    <${Table} title="Other machines" header=${["Name", "Tokens it gave", "Tokens it took"]} rows=${members?.map((it) => [it.name, it.gave, it.took])} />
+    <${Table} title="Other machines" header=${["Name", "Tokens it gave", "Tokens it took", "Not signed"]} rows=${members?.map((it) => [it.name, it.gave, it.took, it.unsigned])} />
   </section>`;
 }

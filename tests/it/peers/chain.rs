@@ -73,7 +73,7 @@ pub(super) async fn start((dir, host): (TempDir, IpAddr)) -> Machine {
     Machine { client: Client::new(node.address(), dir.path()), node, dir, host }
 }
 
-/// Machines at these addresses, of which as few as possible have signed the genesis document.
+/// Machines at these addresses that have founded a federation. None follows it before its owner signed.
 async fn founded(hosts: std::ops::Range<u8>) -> Vec<Machine> {
     let all =
         join_all(hosts.map(|last| start((tempfile::tempdir().unwrap(), [127, 0, 0, last].into()))))
@@ -90,8 +90,9 @@ async fn founded(hosts: std::ops::Range<u8>) -> Vec<Machine> {
         drafted,
         "it goes on with its draft"
     );
+    assert!(all[0].bizra(1, &["genesis", "found", "work"]).await.contains("--instead"));
     let id = &drafted.split_once("bizra genesis sign ").unwrap().1[..64];
-    for machine in &all[1..=all.len() * 2 / 3] {
+    for machine in &all[1..] {
         assert!(machine.chain(|it| it["drafts"] != json!([])).await["federation"].is_null());
         machine.bizra(0, &["genesis", "sign", id]).await;
     }
@@ -320,4 +321,24 @@ async fn a_browser_checks_an_answer_its_place_in_the_log_and_the_witnesses_witho
         .arg(own.dir.path());
     let (code, said, complained) = live::told(script.kill_on_drop(true).output().await.unwrap());
     assert_eq!(code, 0, "{said}{complained}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_validator_that_is_restored_from_its_backup_gets_a_vote_again() {
+    let mut all = founded(64..68).await;
+    let id = all[3].node_id().await;
+    let ((lost, host), new) = (all.remove(3).stop().await, tempfile::tempdir().unwrap());
+    // What a backup has of it is its identity, not the key that votes.
+    std::fs::rename(lost.path().join("identities"), new.path().join("identities")).unwrap();
+    let back = start((new, host)).await;
+    assert_eq!((back.join(&all[0].invite(1).await).await.0, &back.node_id().await), (200, &id));
+    for (motion, backers, before) in [("expel", 3, 4), ("admit", 2, 3)] {
+        for machine in &all[..backers] {
+            machine.until("both entries", |peers| peers.len() == 4).await;
+            machine.chain(|it| validators(it) == before).await;
+            machine.bizra(0, &["vote", motion, &id]).await;
+        }
+    }
+    back.chain(|it| it.to_string().contains(r#""is_self":true"#)).await;
+    back.elevate("again").await;
 }

@@ -41,6 +41,8 @@ with sync_playwright() as playwright:
     shows([json.dumps({**envelope, "payload": {"text": "Yes."}})], "Not proven", "content")
     shows([json.dumps({**envelope, "constitution": "0" * 64})], "Not proven", "signature")
     shows(['{"text":"Yes.",' + answer[1:]], "Not proven", "twice")
+    shows([json.dumps({**read, "text": ""})], "Not proven", "text in the file")
+    shows([answer, proof, genesis.replace('"home"', '"bank"')], "Not proven", "its founders")
     shows(["hello"], "Not proven")
     for length, digest in json.loads((folder / "digests").read_text()):
         assert page.evaluate("(length) => digest('\u00e4bc'.repeat(length).slice(0, length))", length) == digest, length

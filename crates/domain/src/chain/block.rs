@@ -17,6 +17,8 @@ use crate::json;
 
 /// Bytes of a transaction: the largest proposal with its receipt.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 96 << 10;
+/// Bytes of the receipt of a pattern, which gates do not read.
+const RECEIPT_BYTES_MAX: usize = 8 << 10;
 /// Nesting in a transaction, which leaves room for the documents that carry it.
 const DEPTH_MAX: usize = 16;
 
@@ -60,7 +62,8 @@ impl PatternOffer {
     pub fn proposal(&self) -> Result<Proposal, ChainError> {
         let proposal = Proposal::from_json(&self.proposal).map_err(rule)?;
         let has = |name: &str| !self.proposal[name].is_null();
-        let is_whole = has("content") == has("content_hash")
+        let is_whole = canonical(&self.gates)?.len() <= RECEIPT_BYTES_MAX
+            && has("content") == has("content_hash")
             && canonical(&proposal.to_json())? == canonical(&self.proposal)?;
         if is_whole { Ok(proposal) } else { Err(rule("the proposal hides something from gates")) }
     }
@@ -138,6 +141,11 @@ impl Transaction {
         let statement = statement(federation, self.height, &self.operation)?;
         let verified = self.author.verify(KeyUse::Transaction, &statement, &self.signature);
         verified.map_err(|_| ChainError::Signature)
+    }
+
+    /// About what it adds to a chain, with the header and the votes of a block.
+    pub fn bytes(&self) -> usize {
+        2048 + serde_json::to_vec(&self.operation).map_or(0, |json| json.len())
     }
 
     /// The pattern that it proposes, if it does.

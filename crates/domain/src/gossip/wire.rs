@@ -224,7 +224,6 @@ impl From<InferenceError> for WorkFailure {
             InferenceError::Unavailable(_)
             | InferenceError::PoolUnavailable(_)
             | InferenceError::UnknownModel { .. }
-            | InferenceError::Denied(_)
             | InferenceError::DiskFull(_) => Self::Unavailable { reason },
             InferenceError::Unable { field, .. } => {
                 Self::Unable { field: field.to_owned(), reason }
@@ -233,6 +232,11 @@ impl From<InferenceError> for WorkFailure {
             InferenceError::Rejected(_) | InferenceError::Refused { .. } => {
                 Self::Rejected { reason }
             }
+            InferenceError::Denied(_) => Self::Unavailable {
+                reason: format!(
+                    "that machine holds this node to the terms of a key, and says: {reason}"
+                ),
+            },
             InferenceError::Timeout => Self::Timeout,
             InferenceError::Cancelled
             | InferenceError::Format(_)

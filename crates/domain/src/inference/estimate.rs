@@ -64,7 +64,11 @@ fn text_tokens(text: &str) -> usize {
 /// More tokens than a tokenizer is expected to make of the prompt: one for each byte, beside the usual guess and
 /// room for the template.
 pub fn prompt_tokens_max(request: &InferenceRequest) -> usize {
-    2 * prompt_tokens(request) + request.messages().map(|message| message.text.len()).sum::<usize>()
+    let texts = request.messages().map(|message| message.text.len());
+    let calls =
+        request.messages().flat_map(|message| message.calls).map(|call| call.arguments.len());
+    let tools = request.tools.iter().map(|tools| tools.text().len());
+    2 * prompt_tokens(request) + texts.chain(calls).chain(tools).sum::<usize>()
 }
 
 #[cfg(test)]

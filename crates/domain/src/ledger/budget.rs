@@ -135,9 +135,9 @@ impl Budgets {
         self.keys().find(|key| key.name == name).ok_or(KeyError::Unknown)
     }
 
-    /// The key that a client showed, unless it was revoked since.
+    /// The key whose terms hold for a client.
     pub fn key_of(&self, client: ClientAddr) -> Option<&AccessKey> {
-        self.keys.get(self.holders.get(&client)?)
+        self.keys.get(&self.account_of(client)?)
     }
 
     /// Checks a new key, or new terms for one.
@@ -240,7 +240,9 @@ fn hold_to(
     let terms = &key.terms;
     match &reservation.model {
         _ if key.is_expired(now_ms) => return Err(Denial::Key),
-        Some(model) if !key.allows(model) => return Err(Denial::Model(terms.models.clone())),
+        Some(model) if key.models().is_some_and(|all| !all.contains(model)) => {
+            return Err(Denial::Model(terms.models.clone()));
+        }
         Some(_) => {}
         None => reservation.model = terms.models.first().cloned(),
     }

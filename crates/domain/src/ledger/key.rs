@@ -84,24 +84,27 @@ impl AccessKey {
         Some(self.terms.expires.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond())
     }
 
-    /// Whether it may name this model. Clients of Ollama add a tag to the name.
-    pub fn allows(&self, model: &str) -> bool {
+    /// The models that it may name, as its owner spelled them; `None` is all.
+    pub fn models(&self) -> Option<Vec<String>> {
         let KeyTerms { models, fallback_model, .. } = &self.terms;
-        let is_it = |name: &String| name == model || model.strip_suffix(":latest") == Some(name);
-        models.is_empty() || models.iter().chain(fallback_model).any(is_it)
+        (!models.is_empty()).then(|| models.iter().chain(fallback_model).cloned().collect())
     }
 
     pub(super) fn check(&self) -> Result<(), KeyError> {
         let terms = &self.terms;
-        let is_model = |name: &String| (1..=256).contains(&name.len());
+        let is_model = |name: &String| (1..=256).contains(&name.len()) && name != "auto";
         let rules = [
             (is_plain(&self.name, b"_-", 64), "name", "has 1 to 64 of: letters, digits, _ -"),
             (
                 terms.models.len() <= 64 && terms.models.iter().all(is_model),
                 "models",
-                "are at most 64 names of 1 to 256 bytes",
+                "are at most 64 names of models, not auto",
             ),
-            (terms.fallback_model.iter().all(is_model), "fallback_model", "has 1 to 256 bytes"),
+            (
+                terms.fallback_model.iter().all(is_model),
+                "fallback_model",
+                "is the name of a model, not auto",
+            ),
             (
                 terms.tokens_per_day <= Some(1_000_000_000_000),
                 "tokens_per_day",

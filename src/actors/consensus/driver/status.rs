@@ -6,6 +6,7 @@ use super::Driver;
 use crate::domain::chain::{
     ChainState, Motion, OpenMotion, SignedGenesis, Validator, fault_tolerance, quorum,
 };
+use crate::domain::identity::PublicKey;
 use crate::domain::tlog::{Checkpoint, Witness};
 use crate::messages::consensus::{ChainStatus, MotionStatus, ValidatorStatus};
 
@@ -22,7 +23,7 @@ impl Driver {
             }
         }
         let summary = if self.kept.genesis.is_some() || !drafts.is_empty() {
-            "This node decides alone until enough founders have signed; bizra genesis shows who has."
+            "This node decides alone until its owner and enough founders have signed; bizra genesis shows who has."
         } else {
             "This node decides alone, and no fault is tolerated. Several machines decide together after: bizra genesis found NAME"
         };
@@ -34,7 +35,7 @@ impl Driver {
             ..ChainStatus::default()
         };
         let Some(state) = &self.kept.state else { return alone };
-        let members = self.members();
+        let members = self.actor.members();
         let validator = |admitted: &Validator| {
             let Validator { key, identity, name } =
                 members.iter().find(|it| it.key == admitted.key).unwrap_or(admitted);
@@ -50,7 +51,14 @@ impl Driver {
                 evidence: self.kept.evidence.iter().find(|it| it.validator() == *key).cloned(),
             }
         };
-        let name_of = |key| state.validator(key).map(Validator::to_string).unwrap_or_default();
+        let name_of = |key: &PublicKey| {
+            members
+                .iter()
+                .find(|it| it.key == *key)
+                .or(state.validator(key))
+                .map(Validator::to_string)
+                .unwrap_or_default()
+        };
         let motions = state.motions.iter().map(|OpenMotion { motion, backers }| MotionStatus {
             motion: match motion {
                 Motion::Admit(new) => format!("admit {new}"),
@@ -96,8 +104,13 @@ impl Driver {
             );
         } else if present < quorum(count) {
             sentences.push(format!(
-                "It takes {}, and this node hears {present}; bizra doctor --network says why.",
+                "It takes {}, and this node hears {present} at the moment; if that lasts, bizra doctor --network says why.",
                 quorum(count)
+            ));
+        }
+        for outsider in self.outsiders.iter().filter_map(|key| state.validator(key)) {
+            sentences.push(format!(
+                "{outsider} has not signed this genesis document; see bizra genesis there. If it follows another, it must leave and join again."
             ));
         }
         if !validators.iter().any(|it| it.is_self) {
