@@ -39,8 +39,8 @@ async fn status(
 #[into_params(parameter_in = Query)]
 struct BlocksQuery {
     /// Only those above this height.
-    #[param(nullable = false, maximum = 2_147_483_647)]
-    after: Option<u32>,
+    #[param(nullable = false, maximum = 9_007_199_254_740_991_u64)]
+    after: Option<u64>,
 }
 
 /// A page of blocks.
@@ -64,7 +64,10 @@ async fn blocks(
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<BlocksQuery>, QueryRejection>,
 ) -> Result<Json<BlockPage>, ApiError> {
-    let first = u64::from(query?.after.unwrap_or_default()) + 1;
+    let first = query?.after.unwrap_or_default().saturating_add(1);
+    if first > 1 << 53 {
+        return Err(ApiError::invalid("OUT_OF_RANGE", "after is the height of a block"));
+    }
     Ok(Json(BlockPage { blocks: app.handles.consensus.blocks(deadline, first).await?? }))
 }
 

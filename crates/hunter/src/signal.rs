@@ -20,6 +20,7 @@ pub enum FindingSeverity {
 /// A kind of series. Counts are since the last look. Causes come before what follows from them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = FindingSignal)]
 pub enum Signal {
     /// 1 if less than twice the store's floor is free, or it takes no writes.
     DiskFull,

@@ -391,7 +391,10 @@ fn tolerate(document: &mut Value, mut schemas: Vec<Value>) {
                 }
                 seen.push(name.to_owned());
                 let schema = &mut document["components"]["schemas"][name];
-                if schema.get("properties").is_some() {
+                if name == "KeyTerms" {
+                    // A limit that is misspelled must not be no limit.
+                    schema["additionalProperties"] = json!(false);
+                } else if schema.get("properties").is_some() {
                     schema["additionalProperties"] = json!({ "$ref": ANY });
                 }
                 let mut shapes = ErrorShape::ALL.into_iter();

@@ -106,9 +106,9 @@ def pictures(page: Page) -> None:
 def actors(page: Page, token: str) -> None:
     """An actor fails, once somebody has the token for it, and is seen to come back."""
     page.get_by_role("link", name="Actors").click()
-    expect(page.locator("summary", has_text="edge")).to_be_visible()
+    expect(page.locator("summary", has_text="edge", has_not_text="ledger")).to_be_visible()
     page.get_by_role("button", name="Members of inference").click()
-    expect(page.locator("summary", has_text="edge")).to_have_count(0)
+    expect(page.locator("summary", has_text="edge", has_not_text="ledger")).to_have_count(0)
     fail(page, "identity")
     question = page.get_by_role("dialog")
     for given in ["wrong", token]:
