@@ -29,6 +29,7 @@ fn sources(root: &Path) -> Vec<PathBuf> {
     let dirs = [
         "src",
         "crates/domain/src",
+        "crates/agents",
         "crates/kernels/src",
         "tests",
         "benches",

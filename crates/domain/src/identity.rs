@@ -25,6 +25,9 @@ const ENVELOPE_TAG: &[u8] = b"bizra-pci-env-v2:";
 /// Put before what a person approves when their key signs it.
 const APPROVAL_TAG: &[u8] = b"bizra-pci-approval-v1:";
 
+/// Put before the permit of an agent, or the receipt for one, when a node signs it.
+const AGENT_TAG: &[u8] = b"bizra-agent-v1:";
+
 /// Put before a rotation record when the old key signs it.
 const ROTATION_TAG: &[u8] = b"bizra-pci-rotation-v1:";
 
@@ -277,6 +280,8 @@ pub enum KeyUse {
     Envelope,
     /// What a person approves, in its canonical form, after its tag.
     Approval,
+    /// The permit of an agent, or the receipt for one, in its canonical form, after its tag.
+    Agent,
     /// A rotation record by the key that is replaced, after its tag.
     Rotation,
     /// A rotation record by the key in its place, after its tag.
@@ -320,6 +325,7 @@ impl KeyUse {
             Self::RawMessage => MESSAGE_TAG,
             Self::Envelope => ENVELOPE_TAG,
             Self::Approval => APPROVAL_TAG,
+            Self::Agent => AGENT_TAG,
             Self::Rotation => ROTATION_TAG,
             Self::RotationProof => ROTATION_PROOF_TAG,
             Self::Proposal => PROPOSAL_TAG,

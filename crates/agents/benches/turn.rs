@@ -1,0 +1,56 @@
+//! One turn in the sandbox beside the same call on wasmtime alone, without fuel or limits.
+#![expect(clippy::print_stdout, reason = "it prints its figures")]
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bizra_agents::agent::{Event, Next};
+use bizra_agents::permit::Grant;
+use bizra_agents::sandbox::Code;
+use wasmtime::component::{Component, Linker};
+use wasmtime::{Engine, Store};
+
+#[path = "../tests/it/fixture.rs"]
+mod fixture;
+#[path = "../tests/it/puppet.rs"]
+mod puppet;
+
+const ROUNDS: usize = 10_000;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> wasmtime::Result<()> {
+    let (text, engine) = (puppet::puppet("storage"), Engine::default());
+    let (component, mut linker) = (Component::new(&engine, &text)?, Linker::new(&engine));
+    linker.define_unknown_imports_as_traps(&component)?;
+    let (bare, code) = (linker.instantiate_pre(&component)?, Code::compile(text.into())?);
+    let (agent, event) = (fixture::agent(0, Grant::default()), Event::Start("dhello".into()));
+    let mut times = [const { Vec::new() }; 3];
+    // In turns, so that a busy machine slows all alike.
+    for _ in 0..ROUNDS {
+        let start = Instant::now();
+        let (host, limit) = (Arc::new(fixture::Echo), Duration::from_secs(60));
+        code.run(&agent, Grant::default(), &event, host, 0, limit).await.1?;
+        times[0].push(start.elapsed());
+
+        let start = Instant::now();
+        let mut store = Store::new(&engine, ());
+        let instance = bare.instantiate_async(&mut store).await?;
+        let handle = instance.get_typed_func::<_, (Result<Next, String>,)>(&mut store, "handle")?;
+        assert!(handle.call_async(&mut store, (&event,)).await?.0.is_ok());
+        let again = Instant::now();
+        assert!(handle.call_async(&mut store, (&event,)).await?.0.is_ok());
+        let again = again.elapsed();
+        drop(store);
+        times[1].push(start.elapsed() - again);
+        times[2].push(again);
+    }
+    let [turn, fresh, kept] = times.map(|mut all| *all.select_nth_unstable(ROUNDS / 2).1);
+    println!("a turn, median: {turn:?}");
+    for (name, time) in [("fresh", fresh), ("kept", kept)] {
+        println!(
+            "wasmtime alone, {name} instance: {time:?}; ratio {:.2}",
+            turn.div_duration_f64(time)
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Turns, messages, and whom a place lets in.
+
+use std::sync::Arc;
+
+use bizra_agents::agent::{Agent, Event, Letter, Next};
+use bizra_agents::permit::Grant;
+use bizra_agents::place::{AgentRecord, GRACE_MS, Location, Place, PlaceRules, Work};
+use bizra_agents::sandbox::{Effects, TurnError};
+use serde_json::json;
+
+use crate::fixture::agent;
+
+pub(crate) const TICKET_MS: u64 = 5000;
+
+pub(crate) fn place(visitors_max: usize) -> Place {
+    let visitors = Grant { tokens: 10, clock: true, ..Grant::default() };
+    Place::new(PlaceRules { agents_max: 3, visitors_max, visitors, ticket_ms: TICKET_MS })
+}
+
+/// With `a0` and `a1`, which take messages, and `a2`, which does not.
+fn home() -> Place {
+    let mut place = place(0);
+    for number in 0..3 {
+        let grant = Grant { messages: number < 2, trips: 1, ..Grant::default() };
+        place.apply(place.launch(agent(number, grant), Vec::new(), 0).unwrap().rows);
+    }
+    place
+}
+
+fn first(place: &Place) -> Arc<AgentRecord> {
+    place.find("a0").unwrap().clone()
+}
+
+/// A turn of `a0` in which it stores something and writes to `receivers`.
+fn turn(place: &mut Place, receivers: &[&str], next: Result<Next, TurnError>) -> Agent {
+    let seen = first(place);
+    let Some(Work::Turn(event)) = Place::work(&seen, 9000) else { panic!("{seen:?}") };
+    let mut effects = Effects::none(&seen.agent);
+    effects.usage.fuel += 1;
+    effects.storage.insert("key".into(), "value".into());
+    effects.outbox = receivers.iter().map(|to| (to.to_string(), "hello".into())).collect();
+    place.apply(place.finish_turn(&seen, event, (effects, next), 0).rows);
+    first(place).agent.clone()
+}
+
+#[test]
+fn a_failed_start_is_paid_for_and_tried_three_times() {
+    let mut place = home();
+    for attempt in 1..=3 {
+        let agent = turn(&mut place, &["a1"], Err(TurnError::Failed("no".into())));
+        assert_eq!((agent.storage.len(), agent.usage.fuel), (0, attempt));
+        assert_eq!(agent.ending.is_some(), attempt == 3);
+    }
+    assert!(place.find("a1").unwrap().agent.inbox.is_empty());
+}
+
+#[test]
+fn all_messages_of_a_turn_are_delivered_or_none() {
+    for (second, delivered) in [("a1", 2), ("a2", 0), ("a0", 0), ("nobody", 0)] {
+        let mut place = home();
+        let sender = turn(&mut place, &["a1", second], Ok(Next::Wait));
+        assert_eq!(place.find("a1").unwrap().agent.inbox.len(), delivered, "{second}");
+        assert_eq!(sender.storage.is_empty(), delivered == 0);
+    }
+}
+
+#[test]
+fn an_inbox_is_bounded_and_a_kill_answers_all_who_wait() {
+    let mut place = home();
+    let letter = Event::Message(Letter { sender: String::new(), text: String::new() });
+    for number in 0..64 {
+        place.apply(place.post("a0", number, letter.clone()).unwrap().rows);
+    }
+    assert!(place.post("a0", 64, letter.clone()).unwrap_err().to_string().contains("full"));
+    let (seen, killed) = (first(&place), place.kill("a0", 0).unwrap());
+    assert_eq!(killed.replies.len(), 64);
+    place.apply(killed.rows);
+    let late = (Effects::none(&seen.agent), Ok(Next::Wait));
+    assert!(place.finish_turn(&seen, &letter, late, 0).rows.is_empty());
+}
+
+#[test]
+fn a_permit_holds_for_one_agent_one_code_and_one_grant() {
+    let (place, honest) = (place(1), agent(0, Grant::default()));
+    assert!(place.admit(&honest, Some("peer"), 0).is_ok());
+    assert!(place.admit(&honest, None, 0).is_err(), "of a stranger");
+    assert!(place.admit(&honest, Some("peer"), 86_400_000).is_err(), "too late");
+    let forgeries: [fn(&mut Agent); 5] = [
+        |it| it.permit.agent = "f".repeat(32),
+        |it| it.permit.name.push('x'),
+        |it| it.permit.code.push('x'),
+        |it| it.permit.grant.tokens += 1,
+        |it| it.permit.issued_ms += 1,
+    ];
+    for forge in forgeries {
+        let mut forged = honest.clone();
+        forge(&mut forged);
+        let error = place.admit(&forged, Some("peer"), 0).unwrap_err();
+        assert!(error.to_string().contains("not signed"), "{error}");
+    }
+}
+
+#[test]
+fn a_visitor_gets_what_permit_and_place_both_allow_and_no_name() {
+    let (mut place, folders) = (place(1), ["notes".to_owned()].into());
+    let visitor =
+        agent(0, Grant { tokens: 99, fuel: 5, patterns: true, folders, ..Grant::default() });
+    let record = place.admit(&visitor, Some("peer"), 0).unwrap();
+    assert_eq!(place.grant(&record), Grant { tokens: 10, fuel: 5, ..Grant::default() });
+    place.apply(place.decide(&visitor.permit, 0, Some(record), 0).unwrap().1.rows);
+    assert!(place.find("a0").is_err());
+    for (other, reason) in
+        [(Agent { hop: 9, ..visitor }, "second copy"), (agent(1, Grant::default()), "visitors_max")]
+    {
+        assert!(place.admit(&other, Some("peer"), 0).unwrap_err().to_string().contains(reason));
+    }
+}
+
+#[test]
+fn an_agent_in_doubt_never_resumes_by_itself_and_gets_no_refund() {
+    let mut place = home();
+    let gone = turn(&mut place, &[], Ok(Next::Go("there".into())));
+    let seen = first(&place);
+    place.apply(place.commit(&seen, "peer").unwrap().rows);
+    place.apply(place.turn_back(&seen, "late", 2 * TICKET_MS).rows);
+    assert!(matches!(first(&place).location, Location::InDoubt(..)));
+    let back = Agent { hop: 2, usage: Default::default(), ..gone.clone() };
+    assert_eq!(place.admit(&back, None, 0).unwrap().agent.usage, gone.usage);
+
+    place.apply(place.sweep(86_400_000).rows);
+    let obituary = |place: &Place, name| Some(place.find(name).unwrap().agent.ending.clone()?.text);
+    assert_eq!(obituary(&place, "a1").unwrap(), "its permit is spent: seconds");
+    assert_eq!(obituary(&place, "a0"), None);
+    place.apply(place.sweep(86_400_000 + GRACE_MS).rows);
+    assert_eq!(obituary(&place, "a0").unwrap(), "it did not come back");
+    assert!(place.admit(&back, None, 0).is_err());
+}
+
+#[test]
+fn the_oldest_endings_are_forgotten() {
+    let mut place = place(0);
+    for number in 0..257 {
+        let (name, now_ms) = (format!("a{number}"), number as u64);
+        place
+            .apply(place.launch(agent(number, Grant::default()), Vec::new(), now_ms).unwrap().rows);
+        place.apply(place.kill(&name, now_ms).unwrap().rows);
+        place.apply(place.sealed(place.find(&name).unwrap(), json!({}), now_ms).rows);
+    }
+    place.apply(place.sweep(300).rows);
+    assert!(
+        place.find("a0").is_err()
+            && place.find("a1").is_ok()
+            && place.codes(&Default::default()).is_empty()
+    );
+}

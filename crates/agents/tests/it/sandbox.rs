@@ -1,0 +1,115 @@
+//! What a guest can do, and what becomes of one that wants more.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_agents::agent::{Event, Next};
+use bizra_agents::permit::Grant;
+use bizra_agents::sandbox::{Code, Effects, TURN_FUEL, TurnError};
+
+use crate::fixture::{Echo, agent};
+use crate::puppet::puppet;
+
+fn code(interface: &str) -> Code {
+    Code::compile(puppet(interface).into()).unwrap()
+}
+
+async fn run(code: &Code, grant: &Grant, order: &str) -> (Effects, Result<Next, TurnError>) {
+    let (agent, event) = (agent(0, grant.clone()), Event::Start(order.to_owned()));
+    code.run(&agent, grant.clone(), &event, Arc::new(Echo), 0, Duration::from_secs(600)).await
+}
+
+#[tokio::test]
+async fn the_same_turn_has_the_same_effects_and_costs_the_same_fuel() {
+    let first = run(&code("storage"), &Grant::default(), "shello").await;
+    assert_eq!(first.0.storage["notes"], "hello");
+    assert!(first.0.usage.fuel > TURN_FUEL);
+    assert_eq!(first, run(&code("storage"), &Grant::default(), "shello").await);
+}
+
+#[tokio::test]
+async fn a_guest_that_wants_too_much_is_stopped_with_the_reason() {
+    let code = code("storage");
+    let grant = Grant { fuel: 50_000_000, storage_bytes: 40, ..Grant::default() };
+    for (order, reason) in [
+        ("l", "spent: fuel"),
+        ("m", "memory_bytes"),
+        ("t", "memory_bytes"),
+        ("r", "stack"),
+        ("h", "more than 65536 bytes"),
+        ("sfour", "storage_bytes"),
+        ("x", "unreachable"),
+    ] {
+        let (effects, next) = run(&code, &grant, order).await;
+        let error = next.unwrap_err().to_string();
+        assert!(error.contains(reason), "{order}: {error}");
+        assert!((TURN_FUEL..=grant.fuel).contains(&effects.usage.fuel));
+    }
+    assert_eq!(run(&code, &grant, "dwell").await.1, Ok(Next::Done("well".into())));
+    let poor = Grant { fuel: TURN_FUEL, ..grant };
+    assert_eq!(run(&code, &poor, "d").await.1, Err(TurnError::Spent("fuel")));
+}
+
+#[tokio::test]
+async fn a_guest_that_loops_shares_its_thread() {
+    let (code, grant) = (code("storage"), Grant::default());
+    tokio::select! {
+        biased;
+        _ = run(&code, &grant, "l") => panic!("it kept the thread until its fuel was spent"),
+        (_, next) = run(&code, &grant, "d") => assert!(next.is_ok()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_turn_ends_when_its_time_is_over() {
+    let grant = Grant { patterns: true, ..Grant::default() };
+    let (_, next) = run(&code("patterns"), &grant, "c").await;
+    assert!(next.unwrap_err().to_string().contains("turn_seconds"));
+}
+
+#[tokio::test]
+async fn code_that_imports_what_is_not_granted_does_not_run() {
+    for interface in ["model", "web", "files", "patterns", "messages"] {
+        let error = run(&code(interface), &Grant::default(), "d").await.1.unwrap_err();
+        assert!(error.to_string().contains(interface), "{error}");
+    }
+    for (interface, function) in [("clock", "now"), ("entropy", "draw")] {
+        let import = format!(
+            r#"(component (import "bizra:agent/{interface}@0.1.0" (instance (export "{function}" (func (result u64)))))"#
+        );
+        let code = Code::compile(puppet("storage").replace("(component", &import).into()).unwrap();
+        assert!(code.check(&Grant::default()).is_err());
+        assert_eq!(code.check(&Grant { clock: true, random: true, ..Grant::default() }), Ok(()));
+    }
+    for text in ["", "(module)", "(component)", &puppet("sockets")] {
+        assert!(Code::compile(text.into()).is_err(), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn only_granted_hosts_and_folders_are_read() {
+    let (web, names) = (code("web"), ["example.org".to_owned()]);
+    let grant = Grant { hosts: names.clone().into(), folders: names.into(), ..Grant::default() };
+    for (url, is_granted) in [
+        ("https://example.org/feed", true),
+        ("https://example.org:8443/", false),
+        ("https://example.org.example.net/", false),
+        ("https://example.org@example.net/", false),
+        ("ftp://example.org/", false),
+    ] {
+        let (_, next) = run(&web, &grant, &format!("c{url}")).await;
+        assert_eq!(next.unwrap() == Next::Reply(url.into()), is_granted, "{url}");
+    }
+    let (_, next) = run(&code("files"), &grant, "ca.txt").await;
+    assert!(matches!(next, Ok(Next::Reply(text)) if text.contains("`folders`")));
+    let (_, next) = run(&web, &Grant { bytes: 1050, ..grant }, "chttp://example.org/").await;
+    assert_eq!(next, Err(TurnError::Spent("bytes")));
+}
+
+#[tokio::test]
+async fn a_model_writes_no_more_than_is_left() {
+    let (code, grant) = (code("model"), |tokens| Grant { tokens, ..Grant::default() });
+    assert_eq!(run(&code, &grant(100), "chi").await.0.usage.tokens, 5);
+    assert_eq!(run(&code, &grant(3), "chi").await.0.usage.tokens, 3);
+    assert_eq!(run(&code, &grant(1), "chi").await.1, Err(TurnError::Spent("tokens")));
+}
