@@ -14,6 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::domain::envelope::LogRetention;
 use crate::domain::inference::request::RequestLimits;
 
+mod agents;
 mod embedding;
 mod environment;
 mod http;
@@ -28,6 +29,7 @@ mod telemetry;
 mod validate;
 mod ws;
 
+pub use agents::AgentsConfig;
 pub use embedding::EmbeddingConfig;
 pub use http::{HttpConfig, RateConfig};
 pub use hunter::HunterConfig;
@@ -74,6 +76,8 @@ pub struct Config {
     pub preferences: PreferencesConfig,
     /// How the node watches itself.
     pub hunter: HunterConfig,
+    /// Programs in the sandbox, and tools for models.
+    pub agents: AgentsConfig,
     /// The peer network.
     pub gossip: GossipConfig,
 }

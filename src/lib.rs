@@ -11,6 +11,7 @@ pub use bizra_domain as domain;
 pub mod messages {
     pub mod accounts;
     pub mod addr;
+    pub mod agents;
     pub mod audit;
     pub mod backend;
     pub mod consensus;
@@ -33,6 +34,7 @@ pub mod messages {
 
 /// Mailbox in, domain call, reply out.
 pub mod actors {
+    pub mod agents;
     pub mod audit;
     pub mod backend;
     pub mod consensus;
@@ -88,6 +90,7 @@ pub mod adapters {
     pub mod embedding;
     pub mod keystore;
     pub mod lock;
+    pub mod mcp;
     pub mod model_server;
     pub mod models;
     pub mod ollama;
@@ -97,6 +100,7 @@ pub mod adapters {
     pub mod p2p;
     pub mod process;
     pub mod store;
+    pub mod texts;
     pub mod upstream;
     pub mod webhook;
 }
@@ -106,6 +110,7 @@ pub use adapters::edge::engine_program;
 /// Requests and responses.
 pub mod http {
     mod actors;
+    mod agents;
     mod anthropic;
     pub mod app;
     mod audit;
@@ -128,6 +133,7 @@ pub mod http {
     mod inference;
     mod ledger;
     pub mod limits;
+    mod mcp;
     mod metrics;
     mod models;
     mod ollama;
@@ -151,12 +157,14 @@ pub mod http {
     mod tlog;
     pub mod tls;
     pub mod token;
+    mod tool_loop;
     mod ui;
     mod ws;
 }
 
 /// Commands of the `bizra` program.
 pub mod cli {
+    mod agent;
     pub mod args;
     mod audit;
     mod backup;

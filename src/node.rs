@@ -14,8 +14,8 @@ use tracing::{info, warn};
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
-    audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger, models,
-    pattern_memory, preferences,
+    agents, audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger,
+    models, pattern_memory, preferences,
 };
 use crate::adapters::audit::{AuditLog, FileLimits};
 use crate::adapters::constitution_file::read;
@@ -320,6 +320,17 @@ async fn assemble<T>(
     };
     let (hunter_child, hunter) = plan.actor(hunter::NAME, move || hunter_actor.clone());
 
+    let services = agents::AgentServices {
+        identity: identity.clone(),
+        gate_chain: gate_chain.clone(),
+        envelope: envelope.clone(),
+        inference: inference.clone(),
+        pattern_memory: pattern_memory.clone(),
+        membership,
+    };
+    let agents_actor = agents::AgentsActor::new(config, &store, services);
+    let (agents_child, agents) = plan.actor(agents::NAME, move || agents_actor.clone());
+
     let record = Arc::new(AuditLog::new(&data_dir, FileLimits::default(), clock::now_ms));
     // Once here, since a record that is damaged is not mended by starting its actor again.
     record.start()?;
@@ -343,6 +354,7 @@ async fn assemble<T>(
         consensus,
         models,
         preferences,
+        agents,
         pattern_memory,
         events: events.clone(),
     };
@@ -358,6 +370,7 @@ async fn assemble<T>(
         models_child,
         preferences_child,
         hunter_child,
+        agents_child,
         audit_child,
     ];
     let (http_child, opened) = open(&plan, &handles, &metrics, embedder);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Args, Parser, Subcommand};
 
+use crate::cli::agent::AgentCommand;
 use crate::cli::args::parse_duration;
 use crate::cli::backup::{BackupArgs, RestoreArgs};
 use crate::cli::chain::{BlockCommand, GenesisCommand, VoteCommand};
@@ -177,6 +178,9 @@ pub(super) enum Command {
     /// Learn, show and forget how people like to be answered
     #[command(subcommand)]
     Preferences(PreferencesCommand),
+    /// Write, run and watch programs that work in a sandbox and travel between nodes
+    #[command(subcommand)]
+    Agent(AgentCommand),
     /// Make actors of a running node fail and measure what callers notice
     Chaos(ChaosArgs),
     /// Copy the node's data to a new folder, also while it runs

@@ -16,8 +16,8 @@ use crate::cli::envelope::{Claims, LogClaim};
 use crate::cli::fetch::installed_model_of_node;
 use crate::cli::models::ModelsArgs;
 use crate::cli::{
-    audit, backup, chain, constitution, doctor, engine, envelope, federation, findings, generate,
-    identity, launch, ledger, manual, models, patterns, preferences, printable, replay,
+    agent, audit, backup, chain, constitution, doctor, engine, envelope, federation, findings,
+    generate, identity, launch, ledger, manual, models, patterns, preferences, printable, replay,
     run as conversation, show, tlog, token, top,
 };
 use crate::domain::fault::Fault;
@@ -112,6 +112,7 @@ async fn carry_out(
         Command::Forgive { node } => federation::forgive(&node, &target.client()?, say).await,
         Command::Remove { node } => federation::remove(&node, &target.client()?, say).await,
         Command::Leave => federation::leave(&target.client()?, say).await,
+        Command::Agent(command) => agent::run(command, target, say).await,
         Command::Preferences(command) => preferences::run(command, target, say).await,
         Command::Chaos(args) => inject_fault(args, target, say).await,
         Command::Backup(args) => backup::backup(&args, target, say),

@@ -34,6 +34,7 @@ pub(super) fn validate(config: &Config) -> Result<(), Bad> {
     within("preferences.subjects_max", config.preferences.subjects_max, 1..=1_000_000)?;
     within("preferences.custom_max", config.preferences.custom_max, 0..=1024)?;
     patterns(config)?;
+    agents(config)?;
     within("store.free_bytes_min", config.store.free_bytes_min, 0..=1 << 50)?;
     within("store.log_days_max", config.store.log_days_max, 0..=36_500)?;
     within("store.log_bytes_max", config.store.log_bytes_max, 0..=1 << 50)?;
@@ -104,6 +105,23 @@ fn ws(config: &Config) -> Result<(), Bad> {
             ws.silent_seconds, ws.ping_seconds
         );
         return Err(bad("ws.silent_seconds", reason));
+    }
+    Ok(())
+}
+
+fn agents(config: &Config) -> Result<(), Bad> {
+    let agents = &config.agents;
+    within("agents.agents_max", agents.agents_max, 0..=10_000)?;
+    within("agents.visitors_max", agents.visitors_max, 0..=1024)?;
+    within("agents.parallel", agents.parallel, 1..=256)?;
+    within("agents.turn_seconds", agents.turn_seconds, 1..=SECONDS_MAX)?;
+    within("agents.trip_seconds", agents.trip_seconds, 1..=SECONDS_MAX)?;
+    for (name, command) in &agents.mcp {
+        let key = format!("agents.mcp.{name}");
+        bizra_agents::permit::check_name(name).map_err(|error| bad(&key, error.to_string()))?;
+        if command.is_empty() {
+            return Err(bad(key, "names no program"));
+        }
     }
     Ok(())
 }

@@ -36,13 +36,20 @@ impl<T: DeserializeOwned> FromRequest<App> for Body<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &App) -> Result<Self, ApiError> {
-        let shape = ErrorShape::of(&request);
-        require_json(shape, request.headers())?;
-        let (parts, body) = request.into_parts();
-        let limits = &app.limits;
-        let bytes = read(&parts.headers, body, limits.body_bytes_max, limits).await?;
-        Ok(Self(from_json(shape, &bytes)?))
+        of_at_most(request, app.limits.body_bytes_max, &app.limits).await.map(Self)
     }
+}
+
+/// As [`Body`], for a route with a limit of its own.
+pub(super) async fn of_at_most<T: DeserializeOwned>(
+    request: Request,
+    bytes_max: usize,
+    limits: &HttpLimits,
+) -> Result<T, ApiError> {
+    let shape = ErrorShape::of(&request);
+    require_json(shape, request.headers())?;
+    let (parts, body) = request.into_parts();
+    from_json(shape, &read(&parts.headers, body, bytes_max, limits).await?)
 }
 
 impl<T: DeserializeOwned + Default> FromRequest<App> for OptionalBody<T> {

@@ -17,7 +17,7 @@ use crate::http::error::ApiError;
 use crate::http::openai::models::AUTO;
 use crate::http::preferences::{self, Applied};
 use crate::http::request_id::RequestId;
-use crate::http::stream;
+use crate::http::{stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::Answer;
 
@@ -133,8 +133,9 @@ impl Generation {
         asked: Asked,
         mut encoder: impl ResponseEncoder,
     ) -> Result<Response, ApiError> {
-        let Asked { raw, is_stream, count, preferences_of } = asked;
+        let Asked { mut raw, is_stream, count, preferences_of } = asked;
         self.deadline = self.timeout.limit(self.deadline, is_stream);
+        let runs_tools = tool_loop::describe(&self, &mut raw, count).await?;
         let request = raw.validate(&self.app.limits.prompts);
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
         let mut preferences = None;
@@ -152,6 +153,10 @@ impl Generation {
             let (system, told) =
                 preferences::behind(&self.app, soon, place, &subject, system).await?;
             (request.system, preferences) = (system, Some(told));
+        }
+        if runs_tools {
+            return Box::pin(tool_loop::answer(self, request, preferences, is_stream, encoder))
+                .await;
         }
         if is_stream {
             return stream::generate(self, request, preferences, encoder).await;

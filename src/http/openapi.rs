@@ -55,6 +55,8 @@ const TAGS: &[(&str, &str)] = &[
     ("inference", "Prompts and their answers."),
     ("models", "Models that the node holds."),
     ("preferences", "How people like to be answered."),
+    ("agents", "Programs that run in a sandbox and travel between nodes."),
+    ("mcp", "Tools for assistants, by the Model Context Protocol."),
     ("patterns", "What the node has learned, found by meaning."),
     ("pci", "Envelopes, which prove, and gates, which judge."),
     ("log", "What was sealed, as a transparency log that anybody can check."),

@@ -280,6 +280,7 @@ mod tests {
                 consensus: nobody(&metrics),
                 models: nobody(&metrics),
                 preferences: nobody(&metrics),
+                agents: nobody(&metrics),
                 pattern_memory: nobody(&metrics),
                 events: Events::new(metrics.events_missed()),
             },

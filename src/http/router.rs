@@ -27,9 +27,9 @@ pub use crate::http::rate::RateLimit;
 use crate::http::request_log::observe;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, anthropic, audit, backends, body, chain, constitution, decisions, docs, envelope,
-    federation, findings, gates, health, identity, inference, ledger, metrics, models, ollama,
-    openai, patterns, preferences, status, tlog, token, ui, ws,
+    actors, agents, anthropic, audit, backends, body, chain, constitution, decisions, docs,
+    envelope, federation, findings, gates, health, identity, inference, ledger, mcp, metrics,
+    models, ollama, openai, patterns, preferences, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -107,6 +107,8 @@ static INTERFACE: LazyLock<Interface> = LazyLock::new(|| {
         ollama::routes(),
         models::routes(),
         preferences::routes(),
+        agents::routes(),
+        mcp::routes(),
         patterns::routes(),
         federation::routes(),
         chain::routes(),

@@ -130,7 +130,7 @@ fn encode_piece(encoder: &mut impl ResponseEncoder, piece: AnswerPiece) -> Strin
     }
 }
 
-fn respond<S: ResponseEncoder>(envelope: EnvelopeId, body: Body) -> Response {
+pub(super) fn respond<S: ResponseEncoder>(envelope: EnvelopeId, body: Body) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(S::CONTENT_TYPE));

@@ -2,6 +2,7 @@
 
 use crate::messages::accounts::Accounts;
 use crate::messages::addr::Addr;
+use crate::messages::agents::AgentsMsg;
 use crate::messages::audit::AuditMsg;
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::envelope::EnvelopeMsg;
@@ -48,6 +49,8 @@ pub struct Handles {
     pub preferences: Addr<PreferencesMsg>,
     /// Notices what is wrong.
     pub hunter: Addr<HunterMsg>,
+    /// Runs agents and tools.
+    pub agents: Addr<AgentsMsg>,
     /// What happens in the node.
     pub events: Events,
 }

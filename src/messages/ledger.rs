@@ -75,7 +75,7 @@ pub struct UsageReport {
 /// What one account had of one model on one machine.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct UsageLine {
-    /// `owner` for whoever asked without a key, `key:NAME`, or `member:` and a machine of the federation.
+    /// `owner` for whoever asked without a key, `key:NAME`, `agent:NAME`, or `member:` and a machine of the federation.
     pub account: String,
     /// `local`, or `member:` and a machine.
     pub machine: String,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
-    audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
+    agents, audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
     inference_router, ledger, models, pattern_memory, preferences,
 };
 use crate::config;
@@ -33,6 +33,7 @@ const NAMES: &[&str] = &[
     models::NAME,
     preferences::NAME,
     hunter::NAME,
+    agents::NAME,
     audit::NAME,
     http::NAME,
 ];

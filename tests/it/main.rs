@@ -2,6 +2,7 @@
 //! with NAME in their path, as in `http::stream`.
 
 mod addr;
+mod agents;
 mod audit;
 mod chaos;
 mod cli;

@@ -120,7 +120,7 @@ impl Neg for Usage {
 pub struct Posting {
     /// On which day the work began, as [`day_of`] counts; or [`ALL_TIME`].
     pub day: u32,
-    /// [`OWNER`], `key:NAME`, a [member](member_account), or [`SUPPLY`].
+    /// [`OWNER`], `key:NAME`, `agent:NAME`, a [member](member_account), or [`SUPPLY`].
     pub account: String,
     /// Who worked: [`LOCAL`] or a member.
     pub machine: String,

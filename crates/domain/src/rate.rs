@@ -16,6 +16,8 @@ pub enum ClientAddr {
     Key([u8; 16]),
     /// Another member of the federation, by the key of its transport.
     Member(crate::id::NodeId),
+    /// An agent of this node, by its name with spaces after it.
+    Agent([u8; 24]),
 }
 
 impl From<IpAddr> for ClientAddr {

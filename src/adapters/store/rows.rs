@@ -11,6 +11,10 @@ use super::{Store, StoreError, unless_absent};
 /// One of these tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowTable {
+    /// Agents and their trips. No backup has them: restoring it would make second copies.
+    Agents,
+    /// The components of agents.
+    AgentCode,
     /// This node's part in the chain of its federation. No backup has it, as none has the membership.
     Chain,
     /// Decided blocks.
@@ -28,6 +32,8 @@ impl RowTable {
 
     pub(super) fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
         TableDefinition::new(match self {
+            Self::Agents => "agents",
+            Self::AgentCode => "agent_code",
             Self::Chain => "chain",
             Self::Blocks => "blocks",
             Self::Keys => "keys",

@@ -107,6 +107,7 @@ pub(crate) fn handles(metrics: &Metrics) -> Handles {
         consensus: nobody("consensus", metrics),
         models: nobody("models", metrics),
         preferences: nobody("preferences", metrics),
+        agents: nobody("agents", metrics),
         pattern_memory: nobody("pattern-memory", metrics),
         events: Events::new(metrics.events_missed()),
     }

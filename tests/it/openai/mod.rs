@@ -1,6 +1,6 @@
 //! The OpenAI backend against a double of such a server that misbehaves on command.
 
-mod double;
+pub(crate) mod double;
 mod tls;
 
 use crate::live;

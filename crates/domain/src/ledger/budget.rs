@@ -189,6 +189,9 @@ impl Budgets {
         match client {
             ClientAddr::Key(_) => self.holders.get(&client).cloned(),
             ClientAddr::Member(id) => Some(member_account(id)),
+            ClientAddr::Agent(name) => {
+                Some(format!("agent:{}", name.trim_ascii_end().escape_ascii()))
+            }
             ClientAddr::V4(_) | ClientAddr::V6(_) => Some(OWNER.to_owned()),
         }
     }

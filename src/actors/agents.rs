@@ -1,0 +1,396 @@
+//! The place where agents run. The rules are in [`bizra_agents::place`]; this actor carries them out.
+//!
+//! Each piece of work is a task that ends with the incarnation. The next one finds in the journal what is left
+//! to do, so every agent resumes from its checkpoint.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_agents::agent::{Agent, AgentError, Ending, Event, Letter};
+use bizra_agents::permit::Permit;
+use bizra_agents::place::{AgentRecord, AgentReply, Place, Work};
+use bizra_agents::sandbox::{Code, Effects, TurnError};
+use serde_json::Value;
+use tokio::sync::Semaphore;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::{debug, info};
+
+use crate::actor::{Actor, Failure, MessageContext, joined};
+use crate::adapters::mcp::McpServer;
+use crate::adapters::p2p::membership::Membership;
+use crate::adapters::store::Store;
+use crate::adapters::texts::WebClient;
+use crate::clock::{self, shown_ms as now_ms};
+use crate::config::{AgentsConfig, Config};
+use crate::domain::bytes::{from_hex, to_hex};
+use crate::domain::envelope::{
+    EnvelopeDraft, EnvelopeId, PARENTS_MAX, Parent, SealedEnvelope, TTL_S_MAX,
+};
+use crate::domain::identity::{KeyUse, Signed};
+use crate::domain::inference::request::RequestLimits;
+use crate::messages::addr::{ActorName, Addr, Deadline, Reply, unless_abandoned};
+use crate::messages::agents::{AgentsMsg, NewAgent};
+use crate::messages::envelope::EnvelopeMsg;
+use crate::messages::gate_chain::GateChainMsg;
+use crate::messages::identity::IdentityMsg;
+use crate::messages::inference_router::InferenceMsg;
+use crate::messages::pattern_memory::PatternMemoryMsg;
+use guests::Guests;
+use host::NodeHost;
+use journal::Journal;
+
+mod guests;
+mod host;
+mod journal;
+mod tools;
+mod trip;
+
+/// The actor's name.
+pub const NAME: &str = "agents";
+
+/// How often timers and permits are looked at, and the pause before failed work is tried again.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Time for another actor or node to do what takes milliseconds.
+const CALL_WAIT: Duration = Duration::from_secs(10);
+
+/// The parts of the node that agents use.
+#[derive(Debug)]
+pub struct AgentServices {
+    /// Signs permits and receipts.
+    pub identity: Addr<IdentityMsg>,
+    /// Knows the constitution.
+    pub gate_chain: Addr<GateChainMsg>,
+    /// Seals results and calls of tools.
+    pub envelope: Addr<EnvelopeMsg>,
+    /// Answers prompts.
+    pub inference: Addr<InferenceMsg>,
+    /// Learns and recalls.
+    pub pattern_memory: Addr<PatternMemoryMsg>,
+    /// The other places.
+    pub membership: Membership,
+}
+
+/// Runs agents.
+#[derive(Clone, Debug)]
+pub struct AgentsActor(Arc<PlaceService>);
+
+/// Shared by all incarnations: the journal has one writer, and compiling or starting a server takes seconds.
+#[derive(Debug)]
+struct PlaceService {
+    config: AgentsConfig,
+    limits: RequestLimits,
+    node: AgentServices,
+    journal: Arc<Journal>,
+    guests: Guests,
+    turns: Semaphore,
+    web: WebClient,
+    servers: HashMap<String, McpServer>,
+}
+
+impl AgentsActor {
+    /// Starts no thread and no process until an agent or a tool needs one.
+    pub fn new(config: &Config, store: &Arc<Store>, node: AgentServices) -> Self {
+        let (limits, config) = (config.inference.request_limits(), config.agents.clone());
+        let servers = config
+            .mcp
+            .iter()
+            .map(|(name, command)| (name.clone(), McpServer::new(command.clone())));
+        Self(Arc::new(PlaceService {
+            journal: Arc::new(Journal::new(&config, Arc::clone(store))),
+            guests: Guests::default(),
+            turns: Semaphore::new(config.parallel),
+            web: WebClient::default(),
+            servers: servers.collect(),
+            config,
+            limits,
+            node,
+        }))
+    }
+}
+
+impl Actor for AgentsActor {
+    type Msg = AgentsMsg;
+    type State = AbortOnDropHandle<()>;
+    /// Senders wait here for a whole turn, and a kill must still get through.
+    const WAITING_MAX: usize = 512;
+
+    async fn start(&self) -> Result<Self::State, Failure> {
+        self.0.journal.load().await?;
+        let place = Arc::clone(&self.0);
+        Ok(AbortOnDropHandle::new(tokio::spawn(async move {
+            tokio::join!(place.schedule(), place.receive_visitors());
+        })))
+    }
+
+    async fn handle(
+        &self,
+        message: AgentsMsg,
+        context: MessageContext,
+        _: &mut Self::State,
+    ) -> Result<(), Failure> {
+        let place = Arc::clone(&self.0);
+        context.spawn(async move {
+            match message {
+                AgentsMsg::Launch { new, reply } => answer(reply, place.launch(*new)).await,
+                AgentsMsg::List { reply } => {
+                    reply.send(place.journal.read(|it| it.records().cloned().collect()).await)
+                }
+                AgentsMsg::Find { agent, reply } => reply.send(place.find(&agent).await),
+                AgentsMsg::Message { agent, text, reply } => {
+                    let event = Event::Message(Letter { sender: String::new(), text });
+                    answer(reply, place.post(&agent, event)).await;
+                }
+                AgentsMsg::Kill { agent, reply } => {
+                    let killed = place.journal.write(None, |it| it.kill(&agent, now_ms())).await;
+                    reply.send(killed.and(place.find(&agent).await));
+                }
+                AgentsMsg::Tools { reply } => answer(reply, place.tools()).await,
+                AgentsMsg::CallTool { name, arguments, cause, reply } => {
+                    answer(reply, place.call_tool(&name, arguments, cause)).await
+                }
+            }
+        });
+        Ok(())
+    }
+
+    async fn check(&self, task: &mut Self::State) -> Result<(), Failure> {
+        if task.is_finished() {
+            task.await?;
+            return Err("its scheduler ended".into());
+        }
+        Ok(())
+    }
+
+    async fn stop(&self, task: &mut Self::State, _: bool) {
+        task.abort();
+        let _ = task.await;
+    }
+}
+
+async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
+    if let Some(answer) = unless_abandoned(&mut reply, Box::pin(work)).await {
+        reply.send(answer);
+    }
+}
+
+fn unavailable(error: impl Display) -> AgentError {
+    AgentError::Unavailable(error.to_string())
+}
+
+fn random_id() -> Result<[u8; 16], AgentError> {
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(unavailable)?;
+    Ok(id)
+}
+
+/// Id and content hash, by which a later envelope names this one.
+fn proof_of(envelope: &SealedEnvelope) -> (String, String) {
+    (envelope.id.to_string(), envelope.json["content_hash"].as_str().unwrap_or_default().to_owned())
+}
+
+impl PlaceService {
+    async fn find(&self, agent: &str) -> Result<Arc<AgentRecord>, AgentError> {
+        self.journal.read(|place| place.find(agent).cloned()).await
+    }
+
+    fn turn_limit(&self) -> Duration {
+        Duration::from_secs(self.config.turn_seconds)
+    }
+
+    async fn launch(&self, new: NewAgent) -> Result<Arc<AgentRecord>, AgentError> {
+        let NewAgent { name, code, grant, tools, input } = new;
+        if self.servers.contains_key(&name) {
+            return Err(AgentError::Conflict(format!(
+                "{name} is an MCP server; choose another name"
+            )));
+        }
+        self.journal.check_writable()?;
+        let code = self.guests.compile(code.into()).await?;
+        code.check(&grant)?;
+        let id = to_hex(&random_id()?);
+        let mut permit = Permit {
+            agent: id.clone(),
+            name,
+            code: code.digest().to_owned(),
+            grant,
+            issued_ms: now_ms(),
+            issuer: String::new(),
+            signature: String::new(),
+        };
+        let signed = self.sign(permit.statement()?).await?;
+        (permit.issuer, permit.signature) = (signed.public_key.to_hex(), signed.signature.to_hex());
+        let agent = Agent::new(permit, input);
+        self.journal.write(Some(&code), |place| place.launch(agent, tools, now_ms())).await?;
+        self.find(&id).await
+    }
+
+    /// Puts an event into an inbox and waits for the turn that handles it.
+    async fn post(&self, agent: &str, event: Event) -> Result<AgentReply, AgentError> {
+        let (number, mut replies) =
+            (getrandom::u64().map_err(unavailable)?, self.journal.replies());
+        self.journal.write(None, |place| place.post(agent, number, event)).await?;
+        loop {
+            match replies.recv().await {
+                Ok(reply) if reply.0 == number => return Ok(reply.1.clone()),
+                // If it was among those that were missed, the caller's deadline ends the wait.
+                Ok(_) | Err(RecvError::Lagged(_)) => {}
+                Err(closed) => return Err(unavailable(closed)),
+            }
+        }
+    }
+
+    /// Keeps one task at work for each agent that has something to do, and stops those that are out of date.
+    async fn schedule(self: &Arc<Self>) {
+        let mut tasks = JoinSet::new();
+        let mut running: HashMap<String, (u64, AbortHandle)> = HashMap::new();
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                // First, so that an agent whose permit ended while the node was down gets no turn.
+                biased;
+                // A sweep that fails is repeated at the next tick.
+                _ = ticks.tick() => {
+                    let _ = self.journal.write(None, |place| Ok(place.sweep(now_ms()))).await;
+                }
+                Some(ended) = tasks.join_next() => {
+                    if ended.as_ref().is_err_and(|error| error.is_panic()) {
+                        joined(ended).await;
+                    }
+                }
+                () = self.journal.changed() => {}
+            }
+            let look = |place: &Place| {
+                running.retain(|id, (version, task)| {
+                    let is_current = place.find(id).is_ok_and(|record| record.version == *version);
+                    if !is_current {
+                        task.abort();
+                    }
+                    is_current && !task.is_finished()
+                });
+                let now_ms = now_ms();
+                for record in place.records().filter(|it| Place::work(it, now_ms).is_some()) {
+                    running.entry(record.id().to_owned()).or_insert_with(|| {
+                        let work = Box::pin(Arc::clone(self).work(Arc::clone(record)));
+                        (record.version, tasks.spawn(ActorName::from(NAME).calling(work)))
+                    });
+                }
+            };
+            self.journal.read(look).await;
+        }
+    }
+
+    async fn work(self: Arc<Self>, record: Arc<AgentRecord>) {
+        let done = match Place::work(&record, now_ms()) {
+            Some(Work::Turn(event)) => self.turn(&record, event).await,
+            Some(Work::Seal(ending)) => self.seal_ending(&record, ending).await,
+            Some(Work::Offer(ticket)) => self.travel(&record, ticket).await,
+            Some(Work::Ask(peer)) => self.ask_decision(&record, peer).await,
+            None => Ok(()),
+        };
+        if let Err(error) = done {
+            debug!(actor = NAME, agent = record.id(), %error, "work for an agent is tried again");
+            sleep(TICK).await;
+        }
+    }
+
+    /// The compiled code of this digest, if the node has it.
+    async fn code(&self, digest: &str) -> Result<Option<Arc<Code>>, AgentError> {
+        if let Some(code) = self.guests.find(digest) {
+            return Ok(Some(code));
+        }
+        let Some(bytes) = self.journal.code(digest).await? else { return Ok(None) };
+        self.guests.compile(bytes).await.map(Some)
+    }
+
+    async fn turn(
+        self: &Arc<Self>,
+        record: &Arc<AgentRecord>,
+        event: &Event,
+    ) -> Result<(), AgentError> {
+        let _slot = self.turns.acquire().await.map_err(unavailable)?;
+        let lost = || AgentError::Invalid("its code is not in the store".to_owned());
+        let outcome =
+            match self.code(&record.agent.permit.code).await.and_then(|code| code.ok_or_else(lost))
+            {
+                Ok(code) => {
+                    let grant = self.journal.read(|place| place.grant(record)).await;
+                    let (record, event, limit) =
+                        (Arc::clone(record), event.clone(), self.turn_limit());
+                    let host =
+                        Arc::new(NodeHost { place: Arc::clone(self), record: Arc::clone(&record) });
+                    let turn = async move {
+                        code.run(&record.agent, grant, &event, host, now_ms(), limit).await
+                    };
+                    self.guests.run(ActorName::from(NAME).calling(Box::pin(turn))).await?
+                }
+                Err(AgentError::Invalid(reason)) => {
+                    (Effects::none(&record.agent), Err(TurnError::Failed(reason)))
+                }
+                Err(error) => return Err(error),
+            };
+        self.journal
+            .insist(|place| place.finish_turn(record, event, outcome.clone(), now_ms()))
+            .await;
+        Ok(())
+    }
+
+    async fn seal_ending(&self, record: &AgentRecord, ending: &Ending) -> Result<(), AgentError> {
+        let Agent { permit, proofs, .. } = &record.agent;
+        let envelope = self.seal(ending.payload(permit), proofs).await?;
+        info!(actor = NAME, agent = record.id(), is_done = ending.is_done, envelope = %envelope.id, "an agent ended");
+        self.journal
+            .insist(|place| place.sealed(record, Value::clone(&envelope.json), now_ms()))
+            .await;
+        Ok(())
+    }
+
+    async fn seal(
+        &self,
+        payload: Value,
+        proofs: &[(String, String)],
+    ) -> Result<SealedEnvelope, AgentError> {
+        let deadline = Deadline::after(CALL_WAIT);
+        let parent = |(id, hash): &(String, String)| {
+            Some(Parent { id: EnvelopeId::from_text(id)?, content_hash: from_hex(hash).ok()? })
+        };
+        let constitution =
+            self.node.gate_chain.constitution(deadline).await.map_err(unavailable)?;
+        let draft = EnvelopeDraft {
+            id: EnvelopeId(random_id()?),
+            timestamp_ms: clock::now_ms(),
+            ttl_s: TTL_S_MAX,
+            audience: None,
+            provenance: proofs.iter().filter_map(parent).take(PARENTS_MAX).collect(),
+            constitution: constitution.digest(),
+            gates: None,
+            payload,
+        };
+        self.node
+            .envelope
+            .create(deadline, Box::new(draft), None)
+            .await
+            .map_err(unavailable)?
+            .map_err(unavailable)
+    }
+
+    async fn sign(&self, statement: Vec<u8>) -> Result<Signed, AgentError> {
+        let signed = self.node.identity.sign(
+            Deadline::after(CALL_WAIT),
+            KeyUse::Agent,
+            vec![statement.into()],
+        );
+        signed
+            .await
+            .map_err(unavailable)?
+            .map_err(unavailable)?
+            .pop()
+            .ok_or_else(|| unavailable("nothing was signed"))
+    }
+}

@@ -1,0 +1,102 @@
+//! The threads on which guests are compiled and run. They have a low priority, so that a guest that computes
+//! gets only the time that the rest of the node leaves.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bizra_agents::agent::AgentError;
+use bizra_agents::place::CODES_MAX;
+use bizra_agents::sandbox::{Code, code_digest};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::OnceCell;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::unavailable;
+use crate::actor::joined;
+
+/// Compiled components, the one used last at the back.
+#[derive(Debug, Default)]
+struct CodeCache(Mutex<VecDeque<Arc<Code>>>);
+
+impl CodeCache {
+    fn find(&self, digest: &str) -> Option<Arc<Code>> {
+        let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = codes.iter().position(|code| code.digest() == digest)?;
+        let code = codes.remove(at)?;
+        codes.push_back(Arc::clone(&code));
+        Some(code)
+    }
+
+    fn compile(&self, bytes: Vec<u8>) -> Result<Arc<Code>, AgentError> {
+        if let Some(code) = self.find(&code_digest(&bytes)) {
+            return Ok(code);
+        }
+        let code = Arc::new(Code::compile(bytes)?);
+        let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if codes.len() == CODES_MAX {
+            codes.pop_front();
+        }
+        codes.push_back(Arc::clone(&code));
+        Ok(code)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Guests {
+    runtime: OnceCell<Runtime>,
+    codes: Arc<CodeCache>,
+    compiler: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Guests {
+    async fn runtime(&self) -> Result<&Runtime, AgentError> {
+        let lower_priority = || {
+            // Only on Linux is that the priority of one thread.
+            if cfg!(target_os = "linux") {
+                let _ = rustix::process::nice(19);
+            }
+        };
+        let build = async || {
+            Builder::new_multi_thread()
+                .thread_name("agent")
+                .on_thread_start(lower_priority)
+                .enable_all()
+                .build()
+        };
+        self.runtime.get_or_try_init(build).await.map_err(unavailable)
+    }
+
+    /// Dropping this stops the turn.
+    pub(super) async fn run<T: Send + 'static>(
+        &self,
+        turn: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, AgentError> {
+        Ok(joined(AbortOnDropHandle::new(self.runtime().await?.spawn(turn)).await).await)
+    }
+
+    pub(super) fn find(&self, digest: &str) -> Option<Arc<Code>> {
+        self.codes.find(digest)
+    }
+
+    /// One at a time. A compilation cannot be stopped, so its result is kept also when the caller has left.
+    pub(super) async fn compile(&self, bytes: Vec<u8>) -> Result<Arc<Code>, AgentError> {
+        let (alone, codes) =
+            (Arc::clone(&self.compiler).lock_owned().await, Arc::clone(&self.codes));
+        let compiled = self.runtime().await?.spawn_blocking(move || {
+            let _alone = alone;
+            codes.compile(bytes)
+        });
+        compiled
+            .await
+            .map_err(|_| AgentError::Invalid("the compiler failed on this code".into()))?
+    }
+}
+
+impl Drop for Guests {
+    fn drop(&mut self) {
+        // A plain drop would wait for the threads, which a task must not do.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

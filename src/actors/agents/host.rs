@@ -1,0 +1,123 @@
+//! What the node does for a guest.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bizra_agents::place::{AgentRecord, Place};
+use bizra_agents::sandbox::{Completion, Host, HostAnswer};
+
+use super::{CALL_WAIT, PlaceService, proof_of};
+use crate::actor::{Failure, run_blocking};
+use crate::adapters::texts;
+use crate::domain::gossip::roster::transport_key;
+use crate::domain::inference::request::RawRequest;
+use crate::domain::pattern::view::{Filter, Near, Query};
+use crate::domain::pattern::{Lesson, PatternSource, PatternTags};
+use crate::domain::rate::ClientAddr;
+use crate::messages::addr::Deadline;
+
+/// Patterns that one recall gives.
+const RECALLED_MAX: usize = 8;
+
+pub(super) struct NodeHost {
+    pub(super) place: Arc<PlaceService>,
+    pub(super) record: Arc<AgentRecord>,
+}
+
+fn boxed<'a, T>(work: impl Future<Output = Result<T, Failure>> + Send + 'a) -> HostAnswer<'a, T> {
+    Box::pin(async { work.await.map_err(|error| error.to_string()) })
+}
+
+impl NodeHost {
+    /// A visitor spends from the account of its home, so that the terms for that member hold for its agents.
+    fn client(&self) -> Option<ClientAddr> {
+        match &self.record.home {
+            Some(home) => transport_key(home).map(|key| ClientAddr::Member(key.node_id())),
+            None => format!("{:24}", self.record.agent.permit.name)
+                .as_bytes()
+                .try_into()
+                .ok()
+                .map(ClientAddr::Agent),
+        }
+    }
+
+    fn folder(&self, name: &str) -> Result<PathBuf, String> {
+        let path = self.place.config.folders.get(name).cloned();
+        path.ok_or_else(|| format!("this place has no folder {name}; see agents.folders"))
+    }
+}
+
+impl Host for NodeHost {
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostAnswer<'_, Completion> {
+        boxed(async move {
+            let max_tokens = Some(i64::try_from(max_tokens)?);
+            let raw =
+                RawRequest { prompt, max_tokens, temperature: Some(0.0), ..RawRequest::default() };
+            let mut request = Box::new(raw.validate(&self.place.limits)?);
+            // As a member's prompt, it goes to no other node: the data is to stay where it lies.
+            request.is_from_peer = true;
+            let (deadline, id) = (Deadline::after(self.place.turn_limit()), self.record.id());
+            let client = self.client().ok_or("its home has no account")?;
+            let answer = self
+                .place
+                .node
+                .inference
+                .generate(deadline, id.to_owned(), client, request, None, None)
+                .await??;
+            let tokens =
+                answer.generated.prompt_tokens.saturating_add(answer.generated.completion_tokens)
+                    as u64;
+            Ok(Completion {
+                proof: proof_of(&answer.envelope),
+                text: answer.generated.text,
+                tokens,
+            })
+        })
+    }
+
+    fn learn(&self, text: String) -> HostAnswer<'_, ()> {
+        boxed(async move {
+            let source = PatternSource::new(&format!("agent:{}", self.record.id()))?;
+            let lesson = Lesson::new(&text, PatternTags::default(), source, None)?;
+            let memory = &self.place.node.pattern_memory;
+            memory.learn(Deadline::after(CALL_WAIT), vec![lesson]).await??.pop().transpose()?;
+            Ok(())
+        })
+    }
+
+    fn recall(&self, query: String) -> HostAnswer<'_, Vec<String>> {
+        boxed(async move {
+            let query =
+                Query::new(Near::Text(query.into()), RECALLED_MAX, None, Filter::default())?;
+            let memory = &self.place.node.pattern_memory;
+            let found = memory.recall(Deadline::after(CALL_WAIT), Box::new(query)).await??;
+            Ok(found.into_iter().map(|it| it.content).collect())
+        })
+    }
+
+    fn meet(&self) -> HostAnswer<'_, Vec<(String, String)>> {
+        Box::pin(self.place.journal.read(|place: &Place| {
+            let others = place.records().filter(|it| it.is_active() && it.id() != self.record.id());
+            let others = others.filter(|it| place.grant(it).messages);
+            Ok(others.map(|it| (it.id().to_owned(), it.agent.permit.name.clone())).collect())
+        }))
+    }
+
+    fn fetch(&self, url: reqwest::Url) -> HostAnswer<'_, String> {
+        Box::pin(self.place.web.get(url))
+    }
+
+    fn paths(&self, folder: String) -> HostAnswer<'_, Vec<String>> {
+        boxed(async move {
+            let folder = self.folder(&folder)?;
+            Ok(run_blocking(move || texts::paths(&folder)).await?)
+        })
+    }
+
+    fn read(&self, folder: String, path: String) -> HostAnswer<'_, String> {
+        boxed(async move {
+            let folder = self.folder(&folder)?;
+            Ok(run_blocking(move || texts::read(&folder, &path)).await?)
+        })
+    }
+}

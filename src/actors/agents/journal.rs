@@ -1,0 +1,162 @@
+//! The place in memory, kept in step with its rows in the store.
+
+use std::sync::Arc;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bizra_agents::agent::AgentError;
+use bizra_agents::place::{AgentReply, Changes, JournalRow, Place, PlaceRules};
+use bizra_agents::sandbox::Code;
+use tokio::sync::{Mutex, Notify, broadcast};
+
+use super::{TICK, unavailable};
+use crate::actor::{joined, run_blocking};
+use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
+use crate::config::AgentsConfig;
+
+/// Replies that a waiting sender may lag behind: one for each sender that there can be.
+const REPLIES_MAX: usize = 512;
+
+#[derive(Debug)]
+struct LoadedPlace {
+    place: Place,
+    /// Whether a write has failed. It may be on the disk all the same.
+    is_stale: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Journal {
+    rules: PlaceRules,
+    store: Arc<Store>,
+    loaded: Arc<Mutex<LoadedPlace>>,
+    changed: Notify,
+    replies: broadcast::Sender<Arc<(u64, AgentReply)>>,
+}
+
+fn map_error(error: &StoreError) -> AgentError {
+    match error {
+        StoreError::DiskFull { .. } => AgentError::DiskFull(error.to_string()),
+        _ => unavailable(error),
+    }
+}
+
+impl Journal {
+    pub(super) fn new(config: &AgentsConfig, store: Arc<Store>) -> Self {
+        let rules = PlaceRules {
+            agents_max: config.agents_max,
+            visitors_max: config.visitors_max,
+            visitors: config.visitors.clone(),
+            ticket_ms: config.trip_seconds.saturating_mul(1000),
+        };
+        let loaded =
+            Arc::new(Mutex::new(LoadedPlace { place: Place::new(rules.clone()), is_stale: false }));
+        Self {
+            rules,
+            store,
+            loaded,
+            changed: Notify::new(),
+            replies: broadcast::Sender::new(REPLIES_MAX),
+        }
+    }
+
+    /// Reads the place from the disk, after the last write of the incarnation before.
+    pub(super) async fn load(&self) -> Result<(), AgentError> {
+        let mut loaded = self.loaded.lock().await;
+        loaded.place = self.stored().await?;
+        Ok(())
+    }
+
+    async fn stored(&self) -> Result<Place, AgentError> {
+        let (store, mut place) = (Arc::clone(&self.store), Place::new(self.rules.clone()));
+        let rows =
+            run_blocking(move || store.rows::<(String, Option<JournalRow>)>(RowTable::Agents, ""));
+        place.apply(rows.await.map_err(unavailable)?);
+        Ok(place)
+    }
+
+    pub(super) async fn read<T>(&self, look: impl FnOnce(&Place) -> T) -> T {
+        look(&self.loaded.lock().await.place)
+    }
+
+    /// The component with this digest, if an agent needs it.
+    pub(super) async fn code(&self, digest: &str) -> Result<Option<Vec<u8>>, AgentError> {
+        let (store, digest) = (Arc::clone(&self.store), digest.to_owned());
+        run_blocking(move || {
+            let text: Option<String> =
+                store.row(RowTable::AgentCode, &digest).map_err(unavailable)?;
+            text.map(|text| STANDARD.decode(text).map_err(unavailable)).transpose()
+        })
+        .await
+    }
+
+    /// Fails when the disk is nearly full or takes no writes.
+    pub(super) fn check_writable(&self) -> Result<(), AgentError> {
+        self.store.refusal().map_or(Ok(()), |error| Err(map_error(&error)))
+    }
+
+    /// Makes a transition and answers when it is on disk, with `code` if an agent needs that from now on.
+    pub(super) async fn write(
+        self: &Arc<Self>,
+        code: Option<&Code>,
+        transition: impl FnOnce(&Place) -> Result<Changes, AgentError>,
+    ) -> Result<(), AgentError> {
+        let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
+        if loaded.is_stale {
+            // What the disk holds is certain only after it has taken a write again.
+            let mut nothing = RowBatch::default();
+            nothing.remove(RowTable::Agents, "");
+            self.store.write_rows(nothing).await.map_err(|error| map_error(&error))?;
+            *loaded = LoadedPlace { place: self.stored().await?, is_stale: false };
+        }
+        let changes = transition(&loaded.place)?;
+        if changes.rows.is_empty() {
+            return Ok(());
+        }
+        let (batch, journal) = (batch(&loaded.place, &changes, code), Arc::clone(self));
+        // In a task, so that memory follows the disk also when the caller is stopped.
+        let written = tokio::spawn(async move {
+            loaded.is_stale = true;
+            journal.store.write_rows(batch).await.map_err(|error| map_error(&error))?;
+            loaded.place.apply(changes.rows);
+            loaded.is_stale = false;
+            journal.changed.notify_one();
+            changes.replies.into_iter().for_each(|reply| _ = journal.replies.send(reply.into()));
+            Ok(())
+        });
+        joined(written.await).await
+    }
+
+    /// Writes the outcome of work that should not be repeated, whenever the disk takes it. The store reports
+    /// its own failures.
+    pub(super) async fn insist(self: &Arc<Self>, transition: impl Fn(&Place) -> Changes) {
+        while self.write(None, |place| Ok(transition(place))).await.is_err() {
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
+    }
+
+    pub(super) fn replies(&self) -> broadcast::Receiver<Arc<(u64, AgentReply)>> {
+        self.replies.subscribe()
+    }
+}
+
+fn batch(place: &Place, changes: &Changes, code: Option<&Code>) -> RowBatch {
+    let (mut batch, none) = (RowBatch::default(), Changes::default());
+    for (key, row) in &changes.rows {
+        match row {
+            Some(row) => batch.put(RowTable::Agents, key, &(key, row)),
+            None => batch.remove(RowTable::Agents, key),
+        }
+    }
+    let (before, after) = (place.codes(&none), place.codes(changes));
+    before.difference(&after).for_each(|digest| batch.remove(RowTable::AgentCode, *digest));
+    if let Some(code) =
+        code.filter(|it| after.contains(it.digest()) && !before.contains(it.digest()))
+    {
+        batch.put(RowTable::AgentCode, code.digest(), &STANDARD.encode(code.bytes()));
+    }
+    batch
+}

@@ -1,0 +1,71 @@
+//! The tools that the node runs itself: those of its own agents, and those of MCP servers.
+
+use bizra_agents::agent::{AgentError, Event, ToolCall};
+use bizra_agents::place::Place;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tracing::warn;
+
+use super::{NAME, PlaceService, proof_of};
+use crate::domain::digest::domain_separated_digest;
+use crate::domain::envelope::SealedEnvelope;
+use crate::domain::inference::tools::Tool;
+use crate::messages::agents::ToolResult;
+
+fn qualified(owner: &str, tools: &[Tool]) -> Vec<Tool> {
+    tools
+        .iter()
+        .map(|tool| Tool { name: format!("{owner}__{}", tool.name), ..tool.clone() })
+        .collect()
+}
+
+impl PlaceService {
+    pub(super) async fn tools(&self) -> Vec<Tool> {
+        let of_agents = |place: &Place| -> Vec<Tool> {
+            let active = place.records().filter(|it| it.is_active());
+            active.flat_map(|it| qualified(&it.agent.permit.name, &it.tools)).collect()
+        };
+        let mut all = self.journal.read(of_agents).await;
+        let listed = join_all(self.servers.values().map(|server| server.tools())).await;
+        for (server, tools) in self.servers.keys().zip(listed) {
+            match tools {
+                Ok(tools) => all.extend(qualified(server, &tools)),
+                Err(error) => warn!(actor = NAME, server, %error, "an MCP server lists no tools"),
+            }
+        }
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
+    }
+
+    pub(super) async fn call_tool(
+        &self,
+        name: &str,
+        arguments: Value,
+        cause: Option<SealedEnvelope>,
+    ) -> Result<ToolResult, AgentError> {
+        let (owner, tool) = name.split_once("__").ok_or(AgentError::Unknown)?;
+        let mut code = None;
+        let call = async {
+            if let Some(server) = self.servers.get(owner) {
+                return Ok(server.call(tool, &arguments).await.map_err(|error| error.to_string()));
+            }
+            let record = self.find(owner).await?;
+            record.tools.iter().find(|it| it.name == tool).ok_or(AgentError::Unknown)?;
+            code = Some(record.agent.permit.code.clone());
+            let call = ToolCall { name: tool.to_owned(), arguments: arguments.to_string() };
+            Ok(self.post(record.id(), Event::Call(call)).await?.map(Option::unwrap_or_default))
+        };
+        let late = |_| Ok(Err("the tool did not answer within agents.turn_seconds".to_owned()));
+        let output = timeout(self.turn_limit(), call).await.unwrap_or_else(late)?;
+        let (is_error, text) = (output.is_err(), output.unwrap_or_else(|reason| reason));
+        // Like a prompt, the arguments are not kept.
+        let arguments_hash = domain_separated_digest(arguments.to_string().as_bytes()).to_hex();
+        let payload = json!({
+            "type": "tool-call", "tool": name, "code": code, "arguments_hash": arguments_hash,
+            "text": text, "is_error": is_error,
+        });
+        let envelope = self.seal(payload, cause.as_ref().map(proof_of).as_slice()).await?;
+        Ok(ToolResult { text, is_error, envelope: envelope.id })
+    }
+}

@@ -1,0 +1,337 @@
+//! Both ends of a trip, over one stream between two members. [`bizra_agents::place`] explains the steps.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bizra_agents::agent::{Agent, AgentError};
+use bizra_agents::permit::{Permit, is_signed};
+use bizra_agents::place::{AgentRecord, HOME, Place, Ticket};
+use bizra_agents::sandbox::{CODE_BYTES_MAX, Code, code_digest};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::debug;
+
+use super::{CALL_WAIT, NAME, PlaceService, TICK, now_ms, unavailable};
+use crate::actor::joined;
+use crate::adapters::p2p::{FrameStream, IncomingFrames, P2pError, P2pNetwork};
+use crate::domain::gossip::roster::MemberCard;
+use crate::domain::id::NodeId;
+
+const PROTOCOL: &str = "/bizra/agents/1";
+
+/// Bytes of code in one frame.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// Arrivals that are worked on at once; the sources of further ones try again.
+const ARRIVALS_MAX: usize = 8;
+
+/// What the source says.
+#[derive(Debug, Serialize, Deserialize)]
+enum TripRequest {
+    Offer(Box<Agent>),
+    /// A piece in base64; an empty one is the last.
+    Code(String),
+    Commit,
+    /// What became of this hop.
+    Ask(Box<Permit>, u32),
+}
+
+/// What the destination says.
+#[derive(Debug, Serialize, Deserialize)]
+enum TripAnswer {
+    NeedCode,
+    Ready,
+    Refused(String),
+    /// With the signature of the receipt, if it took the agent.
+    Decided(Option<String>),
+}
+
+fn out_of_order() -> AgentError {
+    unavailable("the other node does not follow the protocol")
+}
+
+/// The source.
+impl PlaceService {
+    fn network(&self) -> Result<P2pNetwork, AgentError> {
+        match &*self.node.membership.borrow() {
+            Some(view) => {
+                view.network.clone().ok_or_else(|| unavailable("this node is closed to others"))
+            }
+            None => {
+                Err(AgentError::Invalid("this node is in no federation; see: bizra invite".into()))
+            }
+        }
+    }
+
+    /// Does `work` until the network closes or another opens. Work that held on to it would keep its port.
+    async fn on_network<T>(
+        &self,
+        network: Option<&P2pNetwork>,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut views = self.node.membership.subscribe();
+        tokio::select! {
+            done = work => Some(done),
+            _ = views.wait_for(|view| view.as_ref().and_then(|it| it.network.as_ref()) != network) => None,
+        }
+    }
+
+    /// The one other member for which `is_meant` holds.
+    fn member(&self, is_meant: impl Fn(&MemberCard) -> bool) -> Result<MemberCard, AgentError> {
+        let (own, view) = (self.network()?.peer_id(), self.node.membership.borrow());
+        let cards = view.iter().flat_map(|view| view.roster.members()).map(|member| &member.card);
+        match cards.filter(|card| card.peer_id != own && is_meant(card)).collect::<Vec<_>>()[..] {
+            [card] => Ok(card.clone()),
+            [] => Err(AgentError::Invalid(
+                "no other member has this name or id; see: bizra peers".into(),
+            )),
+            _ => Err(AgentError::Invalid("several members have this name; use a node id".into())),
+        }
+    }
+
+    async fn ask(
+        &self,
+        card: &MemberCard,
+        request: TripRequest,
+    ) -> Result<(TripAnswer, FrameStream), AgentError> {
+        let network = self.network()?;
+        let asked = network.ask(&card.peer_id, &card.addresses, PROTOCOL, &request);
+        self.on_network(Some(&network), asked)
+            .await
+            .unwrap_or(Err(P2pError::Ended))
+            .map_err(unavailable)
+    }
+
+    fn trip_limit(&self) -> Duration {
+        Duration::from_secs(self.config.trip_seconds)
+    }
+
+    pub(super) async fn travel(
+        &self,
+        record: &AgentRecord,
+        ticket: &Ticket,
+    ) -> Result<(), AgentError> {
+        if record.agent.ending.is_some() {
+            // A result has no second try, so it waits for a network.
+            self.network()?;
+        }
+        let mut reason = "no answer within agents.trip_seconds".to_owned();
+        while let Some(left_ms) = ticket.expires_ms.checked_sub(now_ms()) {
+            let limit = Duration::from_millis(left_ms).min(self.trip_limit());
+            match timeout(limit, self.offer(record, &ticket.to)).await {
+                Ok(Ok((card, mut frames))) => {
+                    self.journal.write(None, |place| place.commit(record, &card.peer_id)).await?;
+                    let decision = async {
+                        frames.send(&TripRequest::Commit).await?;
+                        frames.receive().await
+                    };
+                    let answer = timeout(CALL_WAIT, decision).await.map_err(unavailable)?;
+                    return self.settle(record, &card, answer.map_err(unavailable)?).await;
+                }
+                Ok(Err(AgentError::Unavailable(error))) => {
+                    reason = error;
+                    sleep(TICK).await;
+                }
+                Ok(Err(refusal)) => {
+                    reason = refusal.to_string();
+                    break;
+                }
+                Err(_) => {}
+            }
+        }
+        self.journal.insist(|place| place.turn_back(record, &reason, now_ms())).await;
+        Ok(())
+    }
+
+    /// Ends when the destination is ready for the commit.
+    async fn offer(
+        &self,
+        record: &AgentRecord,
+        to: &str,
+    ) -> Result<(MemberCard, FrameStream), AgentError> {
+        let card = self.member(|card| match to {
+            HOME => record.home.as_ref() == Some(&card.peer_id),
+            // A member chooses its own name, which must not pass for another one's id.
+            id if id.parse::<NodeId>().is_ok() => card.public_key.starts_with(id),
+            name => card.name == name,
+        })?;
+        let (mut answer, mut frames) =
+            self.ask(&card, TripRequest::Offer(Box::new(record.agent.clone()))).await?;
+        if matches!(answer, TripAnswer::NeedCode) {
+            let code = self.journal.code(&record.agent.permit.code).await?.unwrap_or_default();
+            for piece in code.chunks(PIECE_BYTES).chain([&[][..]]) {
+                frames
+                    .send(&TripRequest::Code(STANDARD.encode(piece)))
+                    .await
+                    .map_err(unavailable)?;
+            }
+            answer = frames.receive().await.map_err(unavailable)?;
+        }
+        match answer {
+            TripAnswer::Ready => Ok((card, frames)),
+            TripAnswer::Refused(reason) => {
+                Err(AgentError::Conflict(format!("{to} refuses: {reason}")))
+            }
+            _ => Err(out_of_order()),
+        }
+    }
+
+    pub(super) async fn ask_decision(
+        &self,
+        record: &AgentRecord,
+        peer: &str,
+    ) -> Result<(), AgentError> {
+        let card = self.member(|card| card.peer_id == peer)?;
+        let request = TripRequest::Ask(Box::new(record.agent.permit.clone()), record.agent.hop);
+        let (answer, _) =
+            timeout(CALL_WAIT, self.ask(&card, request)).await.map_err(unavailable)??;
+        self.settle(record, &card, answer).await
+    }
+
+    async fn settle(
+        &self,
+        record: &AgentRecord,
+        card: &MemberCard,
+        answer: TripAnswer,
+    ) -> Result<(), AgentError> {
+        let TripAnswer::Decided(receipt) = answer else { return Err(out_of_order()) };
+        let statement = record.agent.permit.receipt(record.agent.hop);
+        match &receipt {
+            Some(signature) if is_signed(&card.public_key, &statement, signature) => {}
+            Some(_) => return Err(unavailable("the receipt is not signed by the destination")),
+            // Each new attempt writes to two disks.
+            None => sleep(TICK).await,
+        }
+        self.journal.write(None, |place| Ok(place.settle(record, receipt, now_ms()))).await
+    }
+}
+
+/// The destination.
+impl PlaceService {
+    /// Takes the streams of members, on whichever network is open.
+    pub(super) async fn receive_visitors(self: &Arc<Self>) {
+        loop {
+            let network = self.network().ok();
+            let serve = async {
+                if let Some(Ok(streams)) = network.as_ref().map(|it| it.accept(PROTOCOL)) {
+                    self.serve(streams).await;
+                }
+                // The incarnation before may still have the protocol.
+                sleep(TICK).await;
+            };
+            self.on_network(network.as_ref(), serve).await;
+        }
+    }
+
+    async fn serve(self: &Arc<Self>, mut streams: IncomingFrames) {
+        let mut arrivals = JoinSet::new();
+        while let Some((peer, frames)) = streams.next().await {
+            while let Some(ended) = arrivals.try_join_next() {
+                joined(ended).await;
+            }
+            if arrivals.len() >= ARRIVALS_MAX || self.member(|card| card.peer_id == peer).is_err() {
+                continue;
+            }
+            let place = Arc::clone(self);
+            arrivals.spawn(async move {
+                let received = timeout(place.trip_limit(), place.receive(frames)).await;
+                if let Err(error) = received.map_err(unavailable).flatten() {
+                    debug!(actor = NAME, peer, %error, "an arrival broke off");
+                }
+            });
+        }
+    }
+
+    async fn receive(&self, mut frames: FrameStream) -> Result<(), AgentError> {
+        let answer = match frames.receive_question().await.map_err(unavailable)? {
+            TripRequest::Ask(permit, hop) => self.decide(&permit, hop, None, |_| None).await?,
+            TripRequest::Offer(agent) => {
+                let issuer = self
+                    .member(|card| card.public_key == agent.permit.issuer)
+                    .ok()
+                    .map(|card| card.peer_id);
+                match self.prepare(&agent, issuer.as_deref(), &mut frames).await {
+                    Ok(code) => {
+                        frames.send(&TripAnswer::Ready).await.map_err(unavailable)?;
+                        let Ok(TripRequest::Commit) = frames.receive().await else {
+                            return Err(out_of_order());
+                        };
+                        let admit =
+                            |place: &Place| place.admit(&agent, issuer.as_deref(), now_ms()).ok();
+                        self.decide(&agent.permit, agent.hop, code.as_deref(), admit).await?
+                    }
+                    Err(error @ (AgentError::Unavailable(_) | AgentError::DiskFull(_))) => {
+                        return Err(error);
+                    }
+                    Err(refusal) => TripAnswer::Refused(refusal.to_string()),
+                }
+            }
+            _ => return Err(out_of_order()),
+        };
+        frames.send(&answer).await.map_err(unavailable)?;
+        // Dropping the stream resets it, so the source closes first.
+        let _ = frames.receive::<()>().await;
+        Ok(())
+    }
+
+    /// Checks that the agent can run here. Nothing is compiled for one that the place does not admit.
+    async fn prepare(
+        &self,
+        agent: &Agent,
+        issuer: Option<&str>,
+        frames: &mut FrameStream,
+    ) -> Result<Option<Arc<Code>>, AgentError> {
+        // A place that cannot write its decision would leave the agent in doubt.
+        self.journal.check_writable()?;
+        let admit = |place: &Place| place.admit(agent, issuer, now_ms()).map(|it| place.grant(&it));
+        let grant = self.journal.read(admit).await?;
+        if let Some(ending) = &agent.ending {
+            let unproven = || AgentError::Invalid("its envelope does not prove its ending".into());
+            return ending.is_sealed(&agent.permit).then_some(None).ok_or_else(unproven);
+        }
+        let code = match self.code(&agent.permit.code).await? {
+            Some(code) => code,
+            None => self.guests.compile(fetch_code(&agent.permit.code, frames).await?).await?,
+        };
+        code.check(&grant)
+            .map_err(|error| AgentError::Invalid(format!("{error} by agents.visitors")))?;
+        Ok(Some(code))
+    }
+
+    async fn decide(
+        &self,
+        permit: &Permit,
+        hop: u32,
+        code: Option<&Code>,
+        admit: impl FnOnce(&Place) -> Option<AgentRecord>,
+    ) -> Result<TripAnswer, AgentError> {
+        let mut is_taken = false;
+        let decide = |place: &Place| {
+            let changes;
+            (is_taken, changes) = place.decide(permit, hop, admit(place), now_ms())?;
+            Ok(changes)
+        };
+        self.journal.write(code, decide).await?;
+        let receipt = if is_taken { Some(self.sign(permit.receipt(hop)).await?) } else { None };
+        Ok(TripAnswer::Decided(receipt.map(|signed| signed.signature.to_hex())))
+    }
+}
+
+async fn fetch_code(digest: &str, frames: &mut FrameStream) -> Result<Vec<u8>, AgentError> {
+    frames.send(&TripAnswer::NeedCode).await.map_err(unavailable)?;
+    let mut code = Vec::new();
+    while code.len() <= CODE_BYTES_MAX {
+        match frames.receive().await.map_err(unavailable)? {
+            TripRequest::Code(piece) if piece.is_empty() => break,
+            TripRequest::Code(piece) => {
+                STANDARD.decode_vec(piece, &mut code).map_err(unavailable)?
+            }
+            _ => return Err(out_of_order()),
+        }
+    }
+    let other = || AgentError::Invalid("the code is not the one that the permit names".into());
+    (code_digest(&code) == digest).then_some(code).ok_or_else(other)
+}

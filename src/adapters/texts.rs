@@ -1,0 +1,84 @@
+//! Texts that agents read: files below a folder, and pages of a host.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use reqwest::{Client, Url};
+use tokio::sync::OnceCell;
+
+use crate::adapters::upstream::{self, Access, ServerWaits};
+
+/// Bytes of a file or a page.
+const BYTES_MAX: usize = 4 << 20;
+
+/// Files and folders below a folder.
+const ENTRIES_MAX: usize = 10_000;
+
+/// Time for a whole page.
+const PAGE_WAIT: Duration = Duration::from_secs(30);
+
+/// The files that [`read`] gives, in order.
+///
+/// # Errors
+/// When a folder cannot be read, or there is too much in it.
+pub fn paths(folder: &Path) -> io::Result<Vec<String>> {
+    let (mut open, mut found, mut room) = (vec![PathBuf::new()], Vec::new(), 0..ENTRIES_MAX);
+    while let Some(below) = open.pop() {
+        for entry in fs::read_dir(folder.join(&below))? {
+            let full =
+                || io::Error::other(format!("the folder has more than {ENTRIES_MAX} entries"));
+            let entry = room.next().ok_or_else(full).and(entry)?;
+            let (name, kind) = (entry.file_name(), entry.file_type()?);
+            match name.to_str().filter(|name| !name.starts_with('.')) {
+                Some(name) if kind.is_dir() => open.push(below.join(name)),
+                Some(name) if kind.is_file() => found.push(below.join(name).display().to_string()),
+                _ => {}
+            }
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Reads a text file below `folder`. Links and names that begin with a dot do not exist for it.
+///
+/// # Errors
+/// When there is no such file, or it is too large or not UTF-8.
+pub fn read(folder: &Path, path: &str) -> io::Result<String> {
+    let whole = folder.canonicalize()?.join(path);
+    let is_plain = path.split('/').all(|name| !name.is_empty() && !name.starts_with('.'));
+    if !is_plain || !whole.canonicalize().is_ok_and(|real| real == whole && real.is_file()) {
+        return Err(io::Error::other("the folder has no such file"));
+    }
+    let mut bytes = Vec::new();
+    if File::open(whole)?.take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)? > BYTES_MAX {
+        return Err(io::Error::other(format!("the file has more than {BYTES_MAX} bytes")));
+    }
+    String::from_utf8(bytes).map_err(|_| io::Error::other("the file is no text"))
+}
+
+/// Fetches pages. It follows no redirect, which could lead to a host that is not granted.
+#[derive(Debug, Default)]
+pub struct WebClient(OnceCell<Client>);
+
+impl WebClient {
+    /// The text at `url`.
+    ///
+    /// # Errors
+    /// Why there is none, in words.
+    pub async fn get(&self, url: Url) -> Result<String, String> {
+        let waits = ServerWaits { connect: PAGE_WAIT, ..ServerWaits::default() };
+        let client = self.0.get_or_try_init(async || upstream::client(waits, &Access::default()));
+        let request = client.await.map_err(|error| error.to_string())?.get(url);
+        let answer = request.header("user-agent", "bizra-agent").timeout(PAGE_WAIT).send().await;
+        let answer = answer.map_err(|error| upstream::reason_of(&error))?;
+        if !answer.status().is_success() {
+            return Err(format!("the host answers {}", answer.status()));
+        }
+        let bytes =
+            upstream::read_at_most(answer, BYTES_MAX).await.map_err(|error| error.to_string())?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+}

@@ -1,0 +1,61 @@
+//! Asks the models of several machines and compares their answers. Input: PLACE,PLACE,PLACE QUESTION.
+
+use std::collections::BTreeSet;
+
+use bizra::agent::{model, storage};
+use serde_json::json;
+
+wit_bindgen::generate!();
+export!(Agent);
+
+struct Agent;
+
+/// The answer of each place so far; the log says why one is missing.
+type Answers = Vec<Option<String>>;
+
+impl Guest for Agent {
+    fn handle(event: Event) -> Result<Next, String> {
+        if let Event::Start(input) = &event {
+            storage::set("input", Some(input));
+        }
+        let [input, answers] =
+            ["input", "answers"].map(|key| storage::get(key).unwrap_or_default());
+        let (places, question) =
+            input.split_once(' ').ok_or("the input is PLACE,PLACE QUESTION")?;
+        let places: Vec<&str> = places.split(',').collect();
+        let mut answers: Answers = serde_json::from_str(&answers).unwrap_or_default();
+        match event {
+            Event::Start(_) => {}
+            Event::Arrived(_) => answers.push(model::generate(question, 100).map_err(|reason| storage::log(&reason)).ok()),
+            Event::TripFailed(_) => answers.push(None),
+            _ => return Ok(Next::Wait),
+        }
+        storage::set("answers", Some(&json!(answers).to_string()));
+        Ok(match places.get(answers.len()) {
+            Some(place) => Next::Go(place.to_string()),
+            None => Next::Done(report(&places, &answers)),
+        })
+    }
+}
+
+fn report(places: &[&str], answers: &Answers) -> String {
+    let (mut report, mut before) = (String::new(), Vec::new());
+    for (place, answer) in places.iter().zip(answers) {
+        match answer {
+            None => report += &format!("{place}: (no answer; see the log)\n"),
+            Some(answer) => {
+                report += &format!("{place}: {}\n", answer.trim());
+                let words =
+                    answer.split(|c: char| !c.is_alphanumeric()).filter(|it| !it.is_empty());
+                let words: BTreeSet<String> = words.map(str::to_lowercase).collect();
+                for (other, theirs) in &before {
+                    let percent = 100 * words.intersection(theirs).count()
+                        / words.union(theirs).count().max(1);
+                    report += &format!("  shares {percent}% of the words with {other}\n");
+                }
+                before.push((place, words));
+            }
+        }
+    }
+    report
+}

@@ -1,0 +1,28 @@
+//! Counts words, for people and as a tool for models. wit/agent.wit lists all that an agent can do.
+
+use bizra::agent::storage;
+use serde_json::Value;
+
+wit_bindgen::generate!();
+export!(Agent);
+
+struct Agent;
+
+impl Guest for Agent {
+    fn handle(event: Event) -> Result<Next, String> {
+        let text = match event {
+            Event::Message(letter) => letter.text,
+            Event::Call(call) => {
+                let arguments: Value = call.arguments.parse().unwrap_or_default();
+                arguments["text"].as_str().ok_or("text is missing")?.to_owned()
+            }
+            _ => return Ok(Next::Wait),
+        };
+        let words = text.split_whitespace().count();
+        // Each turn has fresh memory; only the storage stays.
+        let total = words + storage::get("total").and_then(|it| it.parse().ok()).unwrap_or(0);
+        storage::set("total", Some(&total.to_string()));
+        storage::log(&format!("counted {words}"));
+        Ok(Next::Reply(format!("{words} words, {total} so far")))
+    }
+}

@@ -1,0 +1,48 @@
+//! Summarises a folder where it lies, and brings back only the summary. Input: FOLDER, or FOLDER PLACE.
+
+use bizra::agent::{files, model, storage};
+
+wit_bindgen::generate!();
+export!(Agent);
+
+/// Files that are read, and characters of each: what a small model has time and room for.
+const FILES_MAX: usize = 50;
+const CHARS_MAX: usize = 4000;
+
+struct Agent;
+
+impl Guest for Agent {
+    fn handle(event: Event) -> Result<Next, String> {
+        match event {
+            Event::Start(input) => {
+                let (folder, place) = input.split_once(' ').unwrap_or((&input, "home"));
+                storage::set("folder", Some(folder));
+                Ok(Next::Go(place.to_owned()))
+            }
+            Event::Arrived(_) | Event::Timer => next_file(),
+            Event::TripFailed(reason) => Err(reason),
+            _ => Ok(Next::Reply(storage::get("summary").unwrap_or_default())),
+        }
+    }
+}
+
+/// One file in each turn, so that a restart repeats one at most.
+fn next_file() -> Result<Next, String> {
+    let [folder, last, mut summary] =
+        ["folder", "last", "summary"].map(|key| storage::get(key).unwrap_or_default());
+    let mut left = files::paths(&folder)?;
+    left.retain(|path| *path > last);
+    let Some(path) = left.first() else { return Ok(Next::Done(summary)) };
+    if summary.lines().count() == FILES_MAX {
+        return Ok(Next::Done(format!("{summary}{} more files were not read", left.len())));
+    }
+    let line = files::read(&folder, path).and_then(|text| {
+        let text: String = text.chars().take(CHARS_MAX).collect();
+        model::generate(&format!("{text}\n\nSummarise the text above in one sentence."), 60)
+    });
+    let line = line.unwrap_or_else(|reason| format!("(skipped: {reason})"));
+    summary += &format!("{path}: {}\n", line.trim().replace('\n', " "));
+    storage::set("summary", Some(&summary));
+    storage::set("last", Some(path));
+    Ok(Next::Sleep(1))
+}

@@ -1,0 +1,56 @@
+//! Watches a feed (RSS or Atom) and adds what is new to pattern memory. Input: URL.
+//! Any message makes it look at once.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+
+use bizra::agent::{patterns, storage, web};
+use roxmltree::{Document, Node};
+
+wit_bindgen::generate!();
+export!(Agent);
+
+const PAUSE_SECONDS: u32 = 900;
+
+struct Agent;
+
+impl Guest for Agent {
+    fn handle(event: Event) -> Result<Next, String> {
+        match event {
+            Event::Start(url) => storage::set("url", Some(&url)),
+            Event::Message(_) => return Ok(Next::Reply(format!("{} new", look()?))),
+            _ => {}
+        }
+        // A feed that is down today is no reason to end.
+        if let Err(reason) = look() {
+            storage::log(&reason);
+        }
+        Ok(Next::Sleep(PAUSE_SECONDS))
+    }
+}
+
+fn look() -> Result<usize, String> {
+    let [url, seen] = ["url", "seen"].map(|key| storage::get(key).unwrap_or_default());
+    let text = web::get(&url)?;
+    let feed = Document::parse(&text).map_err(|error| error.to_string())?;
+    let (mut hashes, mut new) = (String::new(), 0);
+    for entry in feed.descendants().filter(|it| matches!(it.tag_name().name(), "item" | "entry")) {
+        let line = format!("{} {}", field(entry, "title"), field(entry, "link"));
+        let hash = format!("{:016x} ", BuildHasherDefault::<DefaultHasher>::new().hash_one(&line));
+        if !seen.contains(&hash) {
+            if let Err(reason) = patterns::learn(&line) {
+                storage::log(&format!("not learned: {reason}"));
+                continue;
+            }
+            storage::log(&format!("new: {line}"));
+            new += 1;
+        }
+        hashes += &hash;
+    }
+    storage::set("seen", Some(&hashes));
+    Ok(new)
+}
+
+fn field<'a>(entry: Node<'a, '_>, name: &str) -> &'a str {
+    let field = entry.children().find(|it| it.tag_name().name() == name);
+    field.and_then(|it| it.attribute("href").or(it.text())).unwrap_or_default().trim()
+}

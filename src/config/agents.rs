@@ -1,0 +1,45 @@
+//! `[agents]`
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use bizra_agents::permit::Grant;
+use serde::{Deserialize, Serialize};
+
+/// Programs that run in the node's sandbox, and tools for models.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AgentsConfig {
+    /// Living agents that were started here.
+    pub agents_max: usize,
+    /// Agents of other members that may be here at once.
+    pub visitors_max: usize,
+    /// Turns at once.
+    pub parallel: usize,
+    /// Longest turn, and longest call of a tool.
+    pub turn_seconds: u64,
+    /// How long a trip is tried.
+    pub trip_seconds: u64,
+    /// What agents of other members may do at most.
+    pub visitors: Grant,
+    /// Folders that a permit can grant, by name.
+    pub folders: BTreeMap<String, PathBuf>,
+    /// MCP servers by name: a program and its arguments.
+    pub mcp: BTreeMap<String, Vec<String>>,
+}
+
+impl Default for AgentsConfig {
+    /// Joining a federation does not let others run code here.
+    fn default() -> Self {
+        Self {
+            agents_max: 1024,
+            visitors_max: 0,
+            parallel: 8,
+            turn_seconds: 600,
+            trip_seconds: 60,
+            visitors: Grant::default(),
+            folders: BTreeMap::new(),
+            mcp: BTreeMap::new(),
+        }
+    }
+}

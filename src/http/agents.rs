@@ -1,0 +1,261 @@
+//! Agents: programs that run in the node's sandbox and travel to other members.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Request, State};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bizra_agents::agent::{AgentError, Ending};
+use bizra_agents::permit::{Grant, Usage};
+use bizra_agents::place::{AgentRecord, Location};
+use bizra_agents::sandbox::CODE_BYTES_MAX;
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use crate::domain::inference::tools::Tool;
+use crate::http::app::{App, RequestDeadline};
+use crate::http::body::{self, Body};
+use crate::http::error::ApiError;
+use crate::http::openai::tools::OpenAiFunction;
+use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
+use crate::messages::agents::NewAgent;
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    vec![
+        group(Class::Read, RateLimit::Read, TimeLimit::Request, [routes!(list)]),
+        // Logs and results may hold secrets, so they are not compressed.
+        group(Class::Act, RateLimit::Read, TimeLimit::Request, [routes!(logs)]),
+        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(send)]),
+        group(Class::Privileged, RateLimit::Privileged, TimeLimit::Generate, [routes!(run)]),
+        group(Class::Privileged, RateLimit::Privileged, TimeLimit::Act, [routes!(kill)]),
+    ]
+}
+
+/// An agent to start.
+#[derive(Debug, Deserialize, ToSchema)]
+pub(super) struct AgentRunRequest {
+    /// What to call it.
+    #[schema(pattern = "^[a-z][a-z0-9-]{0,23}$")]
+    name: String,
+    /// A WebAssembly component of at most 32 MiB, in base64.
+    code_b64: String,
+    /// What it may do; nothing but compute unless told otherwise.
+    grant: Option<Grant>,
+    /// What it offers to models.
+    tools: Option<Vec<OpenAiFunction>>,
+    /// The text of its first event.
+    input: Option<String>,
+}
+
+/// An agent as this node knows it.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct AgentSummary {
+    /// The same at every node.
+    id: String,
+    /// What its owner calls it.
+    name: String,
+    /// `in_doubt` means that the destination has not yet said whether it took the agent.
+    #[schema(pattern = "^(here|leaving|in_doubt|away|done|ended)$")]
+    state: &'static str,
+    /// Where it goes or went from here.
+    destination: Option<String>,
+    /// Whether another node started it.
+    is_visitor: bool,
+    /// What it had used when it was last here.
+    #[serde(flatten)]
+    usage: Usage,
+}
+
+impl AgentSummary {
+    fn of(record: &AgentRecord) -> Self {
+        let (state, ticket) = match &record.location {
+            Location::Here => ("here", None),
+            Location::Leaving(ticket) => ("leaving", Some(ticket)),
+            Location::InDoubt(ticket, _) => ("in_doubt", Some(ticket)),
+            Location::Away(ticket, _) => ("away", Some(ticket)),
+        };
+        let ending = record.agent.ending.as_ref();
+        Self {
+            id: record.id().to_owned(),
+            name: record.agent.permit.name.clone(),
+            state: ending.map_or(state, |it| if it.is_done { "done" } else { "ended" }),
+            destination: ticket.map(|it| it.to.clone()),
+            is_visitor: record.home.is_some(),
+            usage: record.agent.usage,
+        }
+    }
+}
+
+/// An agent and what it has done.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct AgentDetails {
+    /// Who and where it is.
+    #[serde(flatten)]
+    summary: AgentSummary,
+    /// The last lines of its log, the oldest first.
+    log: Vec<String>,
+    /// The signature by which the destination took it over.
+    receipt: Option<String>,
+    /// Its result or its obituary.
+    ending: Option<Ending>,
+}
+
+fn details(record: &AgentRecord) -> Json<AgentDetails> {
+    let receipt = match &record.location {
+        Location::Away(_, receipt) => Some(receipt.clone()),
+        _ => None,
+    };
+    let (log, ending) = (record.agent.log.0.clone().into(), record.agent.ending.clone());
+    Json(AgentDetails { summary: AgentSummary::of(record), log, receipt, ending })
+}
+
+/// Starts an agent.
+///
+/// The node compiles the code, signs a permit for it, and answers when both are on disk.
+#[utoipa::path(
+    post,
+    path = "/api/v1/agents/run",
+    request_body = AgentRunRequest,
+    responses(
+        (status = 200, body = AgentDetails),
+        (status = 409, description = "The name is taken or the node is full (`AGENT_CONFLICT`)."),
+        (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
+    ),
+)]
+pub(super) async fn run(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    request: Request,
+) -> Result<Json<AgentDetails>, ApiError> {
+    let bytes_max = app.limits.body_bytes_max.saturating_add(CODE_BYTES_MAX / 3 * 4);
+    let AgentRunRequest { name, code_b64, grant, tools, input } =
+        body::of_at_most(request, bytes_max, &app.limits).await?;
+    let code = STANDARD
+        .decode(code_b64)
+        .map_err(|error| AgentError::Invalid(format!("code_b64: {error}")))?;
+    let new = NewAgent {
+        name,
+        code: code.into(),
+        grant: grant.unwrap_or_default(),
+        tools: tools.into_iter().flatten().map(Tool::from).collect(),
+        input: input.unwrap_or_default(),
+    };
+    Ok(details(&*app.handles.agents.launch(deadline, Box::new(new)).await??))
+}
+
+/// The agents that the node knows.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct AgentList {
+    /// The oldest first; with the last 256 that have ended or moved on.
+    agents: Vec<AgentSummary>,
+}
+
+/// Lists the agents.
+#[utoipa::path(get, path = "/api/v1/agents", responses((status = 200, body = AgentList)))]
+pub(super) async fn list(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+) -> Result<Json<AgentList>, ApiError> {
+    let mut records = app.handles.agents.list(deadline).await?;
+    records.sort_by_key(|record| record.agent.permit.issued_ms);
+    Ok(Json(AgentList { agents: records.iter().map(|record| AgentSummary::of(record)).collect() }))
+}
+
+/// Shows the log and the result of an agent.
+#[utoipa::path(
+    get,
+    path = "/api/v1/agents/{agent}/logs",
+    params(("agent" = String, Path, description = "Its id or name.", pattern = "^[a-z0-9-]+$")),
+    responses((status = 200, body = AgentDetails), (status = 404, description = "There is no such agent.")),
+)]
+pub(super) async fn logs(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    agent: Result<Path<String>, PathRejection>,
+) -> Result<Json<AgentDetails>, ApiError> {
+    Ok(details(&*app.handles.agents.find(deadline, agent?.0).await??))
+}
+
+/// A message for an agent.
+#[derive(Debug, Deserialize, ToSchema)]
+pub(super) struct AgentMessage {
+    /// At most 64 KiB.
+    text: String,
+}
+
+/// What an agent made of a message.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct AgentAnswer {
+    /// Null if it gave none.
+    reply: Option<String>,
+}
+
+/// Sends a message to an agent.
+///
+/// Answers when the turn that read it is on disk. The message stays in the inbox if the caller leaves.
+#[utoipa::path(
+    post,
+    path = "/api/v1/agents/{agent}/send",
+    params(("agent" = String, Path, description = "Its id or name.", pattern = "^[a-z0-9-]+$")),
+    request_body = AgentMessage,
+    responses(
+        (status = 200, body = AgentAnswer),
+        (status = 404, description = "There is no such agent."),
+        (status = 409, description = "It is not here or its inbox is full (`AGENT_CONFLICT`), or it did not \
+                                      handle the message (`AGENT_FAILED`)."),
+        (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
+    ),
+)]
+pub(super) async fn send(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    agent: Result<Path<String>, PathRejection>,
+    Body(message): Body<AgentMessage>,
+) -> Result<Json<AgentAnswer>, ApiError> {
+    let reply = app.handles.agents.message(deadline, agent?.0, message.text).await??;
+    let failed = |reason| ApiError::new(StatusCode::CONFLICT, "AGENT_FAILED", reason);
+    Ok(Json(AgentAnswer { reply: reply.map_err(failed)? }))
+}
+
+/// Ends an agent.
+///
+/// One that is at another node is only given up: it cannot come back, and runs on there.
+#[utoipa::path(
+    post,
+    path = "/api/v1/agents/{agent}/kill",
+    params(("agent" = String, Path, description = "Its id or name.", pattern = "^[a-z0-9-]+$")),
+    responses(
+        (status = 200, body = AgentDetails),
+        (status = 404, description = "There is no such agent."),
+        (status = 409, description = "It is a visitor that has moved on (`AGENT_CONFLICT`)."),
+        (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
+    ),
+)]
+pub(super) async fn kill(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    agent: Result<Path<String>, PathRejection>,
+) -> Result<Json<AgentDetails>, ApiError> {
+    Ok(details(&*app.handles.agents.kill(deadline, agent?.0).await??))
+}
+
+impl From<AgentError> for ApiError {
+    fn from(error: AgentError) -> Self {
+        let text = error.to_string();
+        match error {
+            AgentError::Invalid(_) => Self::invalid("INVALID_AGENT", text),
+            AgentError::Unknown => Self::new(StatusCode::NOT_FOUND, "AGENT_NOT_FOUND", text),
+            AgentError::Conflict(_) => Self::new(StatusCode::CONFLICT, "AGENT_CONFLICT", text),
+            AgentError::DiskFull(_) => {
+                Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", text)
+            }
+            AgentError::Unavailable(_) => Self::unavailable(
+                "AGENTS_UNAVAILABLE",
+                "agents cannot be served at present; the node's log says why",
+            )
+            .with_log_reason(text),
+        }
+    }
+}

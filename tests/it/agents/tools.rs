@@ -1,0 +1,87 @@
+//! Agents and MCP servers as tools, for models and for MCP clients.
+
+use super::*;
+use crate::openai::double::{Double, Script, done, event, finish, piece};
+use crate::python;
+
+const CHAT: &str = "/../../v1/chat/completions";
+const ECHO: &str = "bizra__parrot__echo";
+
+fn calls(name: &str, arguments: &str) -> Script {
+    let function = json!({ "name": name, "arguments": arguments });
+    let call = json!({ "index": 0, "id": "c1", "type": "function", "function": function });
+    let call = event(&json!({ "choices": [{ "index": 0, "delta": { "tool_calls": [call] } }] }));
+    Script::Stream(vec![call, finish("tool_calls"), done()])
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_node_runs_and_seals_the_calls_of_a_model() {
+    let model = Double::new(&["caller"]);
+    let server = json!({ "name": "double", "url": model.serve().await, "api_key": "sk-right" });
+    let at =
+        place(|config| config.inference.openai = vec![serde_json::from_value(server).unwrap()])
+            .await;
+    run(&at, "parrot", "storage", json!({})).await;
+    run(&at, "other", "storage", json!({})).await;
+    let question = |tool: &str, stream: bool| {
+        json!({
+            "model": "caller", "messages": [{ "role": "user", "content": "Use the tool." }],
+            "tools": [{ "type": "function", "function": { "name": tool } }], "stream": stream,
+        })
+    };
+    let chat = async |tool: &str, stream: bool| {
+        let answer = at.try_post(CHAT, &question(tool, stream)).await.unwrap();
+        let proofs = answer.headers().get("x-bizra-tool-envelopes");
+        (proofs.map_or("", |it| it.to_str().unwrap()).to_owned(), answer.text().await.unwrap())
+    };
+    for (count, stream) in [(1, false), (8, true)] {
+        model.asked.lock().unwrap().clear();
+        (0..count).for_each(|_| model.script(calls(ECHO, "{\"a\":1}")));
+        model.script(Script::Stream(vec![piece("It is one."), finish("stop"), done()]));
+        let (proofs, answer) = chat(ECHO, stream).await;
+        assert!(
+            answer.contains("\"content\":\"It is one.\"") && answer.contains("[DONE]") == stream,
+            "{answer}"
+        );
+        assert_eq!(model.asked(0)["tools"][0]["function"]["description"], "Repeats.");
+        let last = model.asked(count);
+        assert_eq!(
+            last["messages"][2 * count],
+            json!({ "role": "tool", "tool_call_id": "c1", "content": "{\"a\":1}" })
+        );
+        assert_eq!(last["tools"].is_null(), count == 8, "then it has to answer");
+        assert_eq!(proofs.split(", ").count(), count);
+        let (_, proof) = at.get(&format!("/pci/envelope/{}", &proofs[..36])).await;
+        let proof = proof.get("envelope").unwrap_or(&proof);
+        assert!(
+            proof["payload"]["tool"] == "parrot__echo" && proof["provenance"][0].is_object(),
+            "{proof}"
+        );
+    }
+    model.script(calls(ECHO, "{\"a\":"));
+    assert_eq!(chat(ECHO, false).await.0, "", "a call that was cut off is not run");
+    model.script(calls("bizra__other__echo", "{}"));
+    assert_eq!(chat(ECHO, false).await.0, "", "a tool that the request does not name is not run");
+    assert!(chat("bizra__nobody__echo", false).await.1.contains("no such tool"));
+
+    let key = post(&at, "/keys/ann", json!({})).await["secret"].take();
+    let holder = Client::with_token(at.node.address(), key.as_str().unwrap());
+    for path in [CHAT, "/mcp", "/agents/parrot/send"] {
+        let (_, refused) = holder.post(path, &question(ECHO, false)).await;
+        assert!(refused.to_string().contains("NOT_FOR_KEYS"), "{path}: {refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_sdk_of_mcp_is_client_and_server_of_the_node() {
+    let Some(python) = python::interpreter() else { return };
+    let script = python::script("mcp_peer.py");
+    let server = [&python, &script].map(|path| path.display().to_string()).to_vec();
+    let servers = [("sdk".into(), server), ("absent".into(), vec!["/absent".into()])];
+    let at = place(|config| config.agents.mcp = servers.into()).await;
+    run(&at, "parrot", "storage", json!({})).await;
+    let url = format!("http://{}/api/v1/mcp", at.node.address());
+    let output = tokio::process::Command::new(python).arg(script).arg(url).env_clear().output();
+    let (code, _, errors) = live::told(output.await.unwrap());
+    assert_eq!(code, 0, "{errors}");
+}

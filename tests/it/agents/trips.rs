@@ -1,0 +1,106 @@
+//! Trips between live nodes. `crates/agents/tests` has every order of failures, in a simulation.
+
+use bizra_agents::agent::Ending;
+
+use super::*;
+
+/// Makes a federation of the two and gives the node id of the second.
+async fn join(home: &Client, there: &Client) -> String {
+    let invitation = post(home, "/federation/invitations", json!({})).await["invitation"].take();
+    post(there, "/federation/join", json!({ "invitation": invitation })).await;
+    home.get("/federation/peers").await.1["peers"][0]["node_id"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_asks_a_model_elsewhere_and_comes_home_with_a_signed_result() {
+    let (home, there) = tokio::join!(
+        place(|_| ()),
+        place(|config| {
+            with_model(config);
+            (config.agents.visitors_max, config.agents.visitors.tokens) = (1, 1000);
+        })
+    );
+    let node_id = join(&home, &there).await;
+    let id = run(&home, "asker", "model", json!({ "tokens": 500, "trips": 1 })).await;
+    let luggage = "x".repeat(65_000);
+    send(&home, &id, &format!("s{luggage}")).await;
+    send(&home, &id, &format!("g{node_id}")).await;
+    assert!(until(&home, &id, "\"away\"").await["receipt"].is_string());
+    assert!(send(&home, &id, "k").await.contains("AGENT_CONFLICT"));
+    assert_eq!(send(&there, &id, "k").await, luggage);
+    let answer = send(&there, &id, "cOnce upon a time").await;
+    send(&there, &id, "dthe result").await;
+
+    let envelope = ending(&home, "asker").await;
+    assert_eq!(
+        (&envelope["payload"]["text"], &envelope["sender"]),
+        (&json!("the result"), &json!(node_id)),
+        "{envelope}"
+    );
+    run(&there, "own", "model", json!({ "tokens": 500 })).await;
+    send(&there, "own", "cOnce upon a time").await;
+    let books = there.get("/usage?days=2").await.1.to_string();
+    assert!(books.contains("\"member:") && books.contains("\"agent:own\""), "{books}");
+    let permit = serde_json::from_value(envelope["payload"]["permit"].clone()).unwrap();
+    let mut changed =
+        Ending { is_done: true, text: "another".into(), envelope: Some(envelope.clone()) };
+    assert!(!changed.is_sealed(&permit));
+    changed.envelope.as_mut().unwrap()["payload"]["text"] = "another".into();
+    assert!(!changed.is_sealed(&permit));
+    let parent = envelope["provenance"][0]["id"].as_str().expect(&answer);
+    assert_eq!(there.get(&format!("/pci/envelope/{parent}")).await.0, 200);
+    assert!(until(&home, &id, "done").await["tokens"].as_u64().unwrap() > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_that_cannot_arrive_resumes_and_learns_why() {
+    let (home, there) = tokio::join!(place(|_| ()), place(|config| config.agents.visitors_max = 1));
+    let id = run(&home, "asker", "model", json!({ "tokens": 500, "trips": 9 })).await;
+    send(&home, &id, "gnowhere").await;
+    until(&home, &id, "in no federation").await;
+    let node_id = join(&home, &there).await;
+    for (to, reason) in [("nowhere", "no other member"), (&node_id, "`tokens` is not granted")] {
+        send(&home, &id, &format!("g{to}")).await;
+        until(&home, &id, reason).await;
+    }
+    assert_eq!(there.get("/agents").await.1["agents"], json!([]));
+
+    let closed = there.get("/federation/peers").await.1["peers"][0]["node_id"].take();
+    run(&there, "guest", "storage", json!({ "trips": 1 })).await;
+    send(&there, "guest", &format!("g{}", closed.as_str().unwrap())).await;
+    until(&there, "guest", "agents.visitors_max is 0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trip_to_a_node_that_is_down_ends_with_its_ticket() {
+    let (home, there) = tokio::join!(place(|config| config.agents.trip_seconds = 1), place(|_| ()));
+    let node_id = join(&home, &there).await;
+    there.node.shutdown().await;
+    run(&home, "one", "storage", json!({ "trips": 1 })).await;
+    send(&home, "one", &format!("g{node_id}")).await;
+    until(&home, "one", "the trip failed").await;
+    assert_eq!(send(&home, "one", "{}").await, "{}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_trip_arrives_once_while_both_ends_crash() {
+    let (home, there) = tokio::join!(place(|_| ()), place(|config| config.agents.visitors_max = 1));
+    let node_id = join(&home, &there).await;
+    let id = run(&home, "commuter", "storage", json!({ "trips": 12 })).await;
+    let mut log = Vec::new();
+    for trip in 0..12 {
+        let (from, to, name) =
+            if trip % 2 == 0 { (&home, &there, &*node_id) } else { (&there, &home, "home") };
+        send(from, &id, &format!("s{trip}")).await;
+        send(from, &id, &format!("g{name}")).await;
+        // Any moment must do; this spreads them over the trip.
+        tokio::time::sleep(Duration::from_millis(trip)).await;
+        let (at, actor) = [(from, "agents"), (to, "agents"), (to, "gossip")][trip as usize % 3];
+        crash(at, actor).await;
+        until(from, &id, "\"away\"").await;
+        until(to, &id, "\"here\"").await;
+        assert_eq!(send(to, &id, "k").await, trip.to_string());
+        log.extend([format!("leaves for {name}"), name.to_owned()]);
+    }
+    assert_eq!(until(&home, &id, "").await["log"], json!(log));
+}

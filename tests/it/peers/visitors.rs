@@ -1,0 +1,111 @@
+//! The trips of agents, with a member that loses and forges messages.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bizra_agents::agent::Agent;
+use bizra_agents::permit::{Grant, Permit};
+use bizra_agents::sandbox::code_digest;
+use bizra_omega::adapters::p2p::FrameStream;
+
+use super::*;
+use crate::agents::puppet::puppet;
+use crate::agents::{run, send, until};
+
+const AGENTS: &str = "/bizra/agents/1";
+
+async fn host() -> (Machine, Invitation) {
+    let (dir, host) = (tempfile::tempdir().unwrap(), IpAddr::from([127, 0, 0, 1]));
+    let mut config = config(dir.path(), host);
+    config.agents.visitors_max = 1;
+    let node = node::start(config).await.unwrap();
+    let machine = Machine { client: Client::new(node.address(), dir.path()), node, dir, host };
+    let invitation = Invitation::from_line(&machine.invite(1).await).unwrap();
+    (machine, invitation)
+}
+
+async fn member(invitation: &Invitation) -> Stranger {
+    let member = Stranger::new(201);
+    let join = Question::Join { secret: invitation.secret.clone(), card: member.card().await };
+    assert!(matches!(member.ask(invitation, &join).await, Answer::Done { .. }));
+    // A node drops its connections to a member that is silent.
+    let (key, network) = (NodeKey::from_secret(&[201; 32]), member.network.clone());
+    tokio::spawn(Stranger { key, network }.lie(0));
+    member
+}
+
+async fn say(frames: &mut FrameStream, message: Value) -> Value {
+    frames.send(&message).await.unwrap();
+    frames.receive().await.unwrap_or_default()
+}
+
+#[tokio::test]
+async fn a_source_in_doubt_asks_until_it_has_a_true_receipt() {
+    let (home, invitation) = host().await;
+    let member = member(&invitation).await;
+    home.until("the member", |peers| peers.iter().any(has_model)).await;
+    let mut streams = member.network.accept(AGENTS).unwrap();
+    let mut next = async || {
+        let (_, mut frames) =
+            tokio::time::timeout(60 * SECOND, streams.next()).await.unwrap().unwrap();
+        (frames.receive_question::<Value>().await.unwrap(), frames)
+    };
+    run(&home.client, "one", "storage", json!({ "trips": 1 })).await;
+    send(&home.client, "one", "gstranger").await;
+    // First the commit is lost, then the receipt.
+    for (hop, receipts) in [(1, vec![None]), (2, vec![Some(1), Some(2)])] {
+        let (offer, mut frames) = next().await;
+        let agent: Agent = serde_json::from_value(offer["Offer"].clone()).unwrap();
+        assert_eq!(say(&mut frames, json!("Ready")).await, "Commit");
+        drop(frames);
+        for signed_hop in receipts {
+            let (question, mut frames) = next().await;
+            assert_eq!(question["Ask"][1], hop);
+            until(&home.client, "one", "in_doubt").await;
+            let sign =
+                |hop| member.key.sign(KeyUse::Agent, &agent.permit.receipt(hop)).signature.to_hex();
+            say(&mut frames, json!({ "Decided": signed_hop.map(sign) })).await;
+        }
+    }
+    until(&home.client, "one", "\"away\"").await;
+}
+
+#[tokio::test]
+async fn a_destination_takes_the_permitted_code_of_a_member_once() {
+    let (there, invitation) = host().await;
+    let (member, code) = (member(&invitation).await, puppet("storage"));
+    there.until("the member", |peers| peers.iter().any(has_model)).await;
+    let mut permit = Permit {
+        agent: "a".repeat(32),
+        name: "guest".into(),
+        code: code_digest(code.as_bytes()),
+        grant: Grant::default(),
+        issued_ms: clock::shown_ms(),
+        issuer: member.key.public_key().to_hex(),
+        signature: String::new(),
+    };
+    permit.signature =
+        member.key.sign(KeyUse::Agent, &permit.statement().unwrap()).signature.to_hex();
+    let offer =
+        |hop| json!({ "Offer": Agent { hop, ..Agent::new(permit.clone(), "carrived".into()) } });
+    let open = async |who: &Stranger, first: Value| {
+        who.network.ask::<Value>(&invitation.peer_id, &invitation.addresses, AGENTS, &first).await
+    };
+    assert!(open(&Stranger::new(202), offer(1)).await.is_err(), "no member");
+    for (code, expected) in [(format!("{code} "), "not the one"), (code, "Ready")] {
+        let (_, mut frames) = open(&member, offer(1)).await.unwrap();
+        frames.send(&json!({ "Code": STANDARD.encode(code) })).await.unwrap();
+        assert!(say(&mut frames, json!({ "Code": "" })).await.to_string().contains(expected));
+    }
+    let decision = async |hop: u32| open(&member, json!({ "Ask": [permit, hop] })).await.unwrap().0;
+    let (_, mut late) = open(&member, offer(1)).await.unwrap();
+    assert_eq!(decision(1).await, json!({ "Decided": null }));
+    assert_eq!(say(&mut late, json!("Commit")).await, json!({ "Decided": null }));
+    for (_, mut doubled) in
+        [open(&member, offer(2)).await.unwrap(), open(&member, offer(2)).await.unwrap()]
+    {
+        let receipt = say(&mut doubled, json!("Commit")).await;
+        assert!(receipt["Decided"].is_string() && receipt == decision(2).await, "{receipt}");
+    }
+    assert!(open(&member, offer(3)).await.unwrap().0.to_string().contains("second copy"));
+    until(&there.client, &permit.agent, "arrived").await;
+}
