@@ -1,0 +1,91 @@
+"""What agents cost on live nodes: python3 tools/agents/speed.py target/release/bizra-api (Linux).
+
+Not under nice: guests give way to the node by having a lower priority than it.
+"""
+
+import base64
+import http.client
+import json
+import re
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median
+
+PUPPET = (Path(__file__).parents[2] / "crates/agents/tests/it/puppet.wat").read_text()
+PUPPET = PUPPET.replace("IMPORT", "").replace("FUNCTION", '$storage "log"').replace("PARAMETERS", "i32 i32")
+CODE = base64.b64encode(PUPPET.replace("ARGUMENTS", "(local.get $at) (local.get $size)").encode()).decode()
+SETTINGS = {"BIZRA_GOSSIP__HOST": "127.0.0.1", "BIZRA_GOSSIP__PORT": "0", "BIZRA_AGENTS__VISITORS_MAX": "1"}
+
+
+@contextmanager
+def node():
+    """Gives a function that calls a new node, and its process id."""
+    with tempfile.TemporaryDirectory() as folder:
+        command = [sys.argv[1], "--port", "0", "--log-format", "json", "--data-dir", folder]
+        process = subprocess.Popen(command, env=SETTINGS, stderr=subprocess.PIPE)
+        try:
+            address = next(filter(None, (json.loads(line)["fields"].get("address") for line in process.stderr)))
+            threading.Thread(target=process.stderr.read, daemon=True).start()
+            token, connection = Path(folder, "api-token").read_text().strip(), http.client.HTTPConnection(address)
+
+            def call(path, body=None):
+                headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
+                method, body = ("GET", None) if body is None else ("POST", json.dumps(body))
+                connection.request(method, "/api/v1" + path, body, headers)
+                answer = connection.getresponse()
+                assert answer.status == 200, answer.read()
+                return json.load(answer)
+
+            yield call, process.pid
+        finally:
+            process.kill()
+            process.wait()
+
+
+def run(call, name, order="k", **grant):
+    return call("/agents/run", {"name": name, "code_b64": CODE, "input": order, "grant": grant})["id"]
+
+
+def ms(work, *arguments):
+    start = time.perf_counter()
+    work(*arguments)
+    return (time.perf_counter() - start) * 1000
+
+
+def mib(pid):
+    return int(re.search(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
+
+
+def hop(source, agent, to):
+    source(f"/agents/{agent}/send", {"text": "g" + to})
+    while source(f"/agents/{agent}/logs")["state"] != "away":
+        time.sleep(0.001)
+
+
+with node() as (home, _), node() as (there, _):
+    there("/federation/join", {"invitation": home("/federation/invitations", {})["invitation"]})
+    peer = home("/federation/peers")["peers"][0]["node_id"]
+    for size in (0, 65_535):
+        agent = run(home, f"commuter{size}", "s" + "x" * size, trips=40)
+        turn = median(ms(home, f"/agents/{agent}/send", {"text": "{}"}) for _ in range(40))
+        trip = median(ms(hop, source, agent, to) for source, to in [(home, peer), (there, "home")] * 20)
+        print(f"{size} bytes of state: a message {turn:.1f} ms, a message and a hop {trip:.1f} ms")
+
+with node() as (call, pid):
+    for path, body in [("/pci/envelope/create", {"payload": 1}), ("/inference/generate", {"prompt": "Once", "max_tokens": 4})]:
+        times = {0: [], 4: []}
+        for count in [0, 4] * 8:
+            loops = [run(call, f"loop{number}", "l", fuel=2**52) for number in range(count)]
+            times[count] += [ms(call, path, body) for _ in range(15)]
+            for agent in loops:
+                call(f"/agents/{agent}/kill", {})
+        print(f"{path} beside 4 endless loops: {median(times[4]) / median(times[0]):.2f} times {median(times[0]):.1f} ms")
+    before = mib(pid)
+    for number in range(1000):
+        run(call, f"idle{number}")
+    print(f"1,000 idle agents: {mib(pid) - before:.1f} MiB more")
