@@ -261,12 +261,14 @@ pub fn plan(
     let place = |offer: &Offer| {
         (offer.is_last_resort && requested != Some(offer.tier), rank(wanted, offer.tier))
     };
+    let best = [Tier::Edge, Tier::Local, Tier::Pool].map(|tier| best_pace(offers, tier));
+    let turns = turns(offers, turn);
     order.sort_by(|a, b| {
         let (a, b) = (*a, *b);
         let tier = place(&offers[a]).cmp(&place(&offers[b]));
-        let best = best_pace(offers, offers[a].tier);
+        let best = best[offers[a].tier as usize];
         tier.then_with(|| standing(a).compare(&standing(b), best))
-            .then_with(|| turn_of(offers, a, turn).cmp(&turn_of(offers, b, turn)))
+            .then_with(|| turns[a].cmp(&turns[b]))
     });
     if requested.is_some() && !offers.iter().any(|offer| offer.tier == wanted) {
         steps.push(RouteStep::Absent(wanted));
@@ -275,12 +277,16 @@ pub fn plan(
     Ok(steps)
 }
 
-/// Whose turn it is among the offers of one tier: 0 is first.
-fn turn_of(offers: &[Offer], index: usize, turn: usize) -> usize {
-    let peers = |offers: &[Offer], tier| offers.iter().filter(|it| it.tier == tier).count();
-    let tier = offers[index].tier;
-    let (before, all) = (peers(&offers[..index], tier), peers(offers, tier));
-    (before + all - turn % all) % all
+/// The turn of each offer among those of its tier: 0 is first.
+fn turns(offers: &[Offer], turn: usize) -> Vec<usize> {
+    let (mut all, mut seen) = ([0; 3], [0; 3]);
+    offers.iter().for_each(|offer| all[offer.tier as usize] += 1);
+    let turn_of = |offer: &Offer| {
+        let (all, seen) = (all[offer.tier as usize], &mut seen[offer.tier as usize]);
+        *seen += 1;
+        (*seen - 1 + all - turn % all) % all
+    };
+    offers.iter().map(turn_of).collect()
 }
 
 /// The pace of the fastest backend of `tier` that is known.
