@@ -165,7 +165,11 @@ pub fn generate(
     logprobs.extend(told);
     let call = ToolCall::read(&text).filter(|_| is_call);
     Ok(Generated {
-        finish_reason: if call.is_some() { FinishReason::ToolCalls } else { finish_reason },
+        finish_reason: if call.is_some() && finish_reason == FinishReason::Stop {
+            FinishReason::ToolCalls
+        } else {
+            finish_reason
+        },
         parent: None,
         text: if is_call { String::new() } else { text },
         calls: call.into_iter().collect(),
