@@ -106,7 +106,7 @@ async fn many_keys(node: &Handles, keys: &[ClientAddr]) {
         }
         tokens
     };
-    let (began, seen) = (Instant::now(), join_all((0..64).map(|it| caller(it))).await);
+    let (began, seen) = (Instant::now(), join_all((0..64).map(&caller)).await);
     let report = node.ledger.usage(wait(), 2).await.unwrap().unwrap();
     assert!(report.balanced && report.usage.len() == KEYS);
     for line in &report.usage {

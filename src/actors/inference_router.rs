@@ -265,7 +265,7 @@ impl Actor for InferenceRouterActor {
                         envelope_id,
                         deadline,
                     );
-                    let work = tokio::time::timeout_at(deadline.instant(), work);
+                    let work = tokio::time::timeout_at(deadline.instant(), Box::pin(work));
                     if let Some(outcome) = unless_abandoned(&mut reply, work).await {
                         let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
                         events_of.end(&outcome);

@@ -37,7 +37,9 @@ async fn gateway(auth: AuthMode) -> Gateway {
 /// Budgets are renewed then.
 pub(crate) async fn not_at_midnight() {
     let left_s = 86_400 - (bizra_omega::clock::shown_ms() / 1000 % 86_400) as u32;
-    tokio::time::sleep(if left_s < 120 { left_s * SECOND } else { 0 * SECOND }).await;
+    if left_s < 120 {
+        tokio::time::sleep(left_s * SECOND).await;
+    }
 }
 
 pub(crate) async fn key(owner: &Client, name: &str, terms: Value) -> String {
@@ -290,7 +292,7 @@ async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
             answers
         };
         let (answers, ()) = tokio::join!(
-            join_all((0..64).map(|it| call(it))),
+            join_all((0..64).map(&call)),
             process.kill_amid((&done, 40), 120 * SECOND, 30)
         );
         acknowledged.extend(answers.concat());

@@ -26,6 +26,7 @@ const DEPTH_MAX: usize = 16;
 /// wins votes by inviting machines of their own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "a federation has a handful at a time")]
 pub enum Motion {
     /// A member gets a vote.
     Admit(Validator),

@@ -308,7 +308,7 @@ mod tests {
         let mut door = door(1, 10);
         let mut serve = |took| {
             assert_eq!(door.enter(client(1), LONG), AdmissionOutcome::Begins);
-            door.leave(took);
+            door.leave(took, &FairShares::default());
             door.service_s
         };
         assert_eq!(serve(None), None);
