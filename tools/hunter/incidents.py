@@ -145,6 +145,9 @@ class Incident:
                 [(it["signal"], it["since_ms"] / 1000) for it in findings if "disk" not in it["signal"]],
                 [(name, it["values"][0][0]) for it in series if "Disk" not in (name := it["metric"].get("alertname", "Disk"))],
             ]
+            # This rule compares with the hour before, so it often fires on nodes as young as these, whatever happens.
+            if self.kind not in ["refusals", "flood"]:
+                self.told[1] = [it for it in self.told[1] if it[0] != "BizraRefusalsSpike"]
             [task.result() for task in tasks if task.done()]
         finally:
             [task.cancel() for task in tasks]
