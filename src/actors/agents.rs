@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bizra_agents::agent::{Agent, AgentError, Ending, Event, Letter};
 use bizra_agents::permit::Permit;
-use bizra_agents::place::{AgentRecord, AgentReply, Place, Work};
+use bizra_agents::place::{AgentRecord, AgentReply, Changes, Place, Work};
 use bizra_agents::sandbox::{Code, Effects, TurnError};
 use serde_json::Value;
 use tokio::sync::Semaphore;
@@ -89,6 +89,8 @@ struct PlaceService {
     journal: Arc<Journal>,
     guests: Guests,
     turns: Semaphore,
+    /// Visitors get half of the turns at most, so that they cannot shut out the owner.
+    visitor_turns: Semaphore,
     web: WebClient,
     servers: HashMap<String, McpServer>,
 }
@@ -105,6 +107,7 @@ impl AgentsActor {
             journal: Arc::new(Journal::new(&config, Arc::clone(store))),
             guests: Guests::default(),
             turns: Semaphore::new(config.parallel),
+            visitor_turns: Semaphore::new(config.parallel.div_ceil(2)),
             web: WebClient::default(),
             servers: servers.collect(),
             config,
@@ -150,9 +153,12 @@ impl Actor for AgentsActor {
                     let killed = place.journal.write(None, |it| it.kill(&agent, now_ms())).await;
                     reply.send(killed.and(place.find(&agent).await));
                 }
-                AgentsMsg::Tools { reply } => answer(reply, place.tools()).await,
+                AgentsMsg::Tools { owners, reply } => {
+                    answer(reply, place.tools(owners.as_deref())).await
+                }
                 AgentsMsg::CallTool { name, arguments, cause, reply } => {
-                    answer(reply, place.call_tool(&name, arguments, cause)).await
+                    // Also when the caller leaves: what a tool has done must be sealed.
+                    reply.send(Box::pin(place.call_tool(&name, arguments, cause)).await);
                 }
             }
         });
@@ -258,6 +264,7 @@ impl PlaceService {
                 // A sweep that fails is repeated at the next tick.
                 _ = ticks.tick() => {
                     let _ = self.journal.write(None, |place| Ok(place.sweep(now_ms()))).await;
+                    self.journal.read(|place| self.guests.retain(&place.codes(&Changes::default()))).await;
                 }
                 Some(ended) = tasks.join_next() => {
                     if ended.as_ref().is_err_and(|error| error.is_panic()) {
@@ -314,6 +321,13 @@ impl PlaceService {
         record: &Arc<AgentRecord>,
         event: &Event,
     ) -> Result<(), AgentError> {
+        if self.is_orphan(record) {
+            return self.journal.write(None, |place| place.kill(record.id(), now_ms())).await;
+        }
+        let _visitor_slot = match record.home {
+            Some(_) => Some(self.visitor_turns.acquire().await.map_err(unavailable)?),
+            None => None,
+        };
         let _slot = self.turns.acquire().await.map_err(unavailable)?;
         let lost = || AgentError::Invalid("its code is not in the store".to_owned());
         let outcome =

@@ -2,13 +2,17 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
 use tokio::sync::OnceCell;
 
-use crate::adapters::upstream::{self, Access, ServerWaits};
+use crate::adapters::upstream::{self, Access};
 
 /// Bytes of a file or a page.
 const BYTES_MAX: usize = 4 << 20;
@@ -59,6 +63,36 @@ pub fn read(folder: &Path, path: &str) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::other("the file is no text"))
 }
 
+/// Whoever owns a name decides where it leads, so names lead to public addresses only.
+struct PublicResolver;
+
+impl Resolve for PublicResolver {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move {
+            let found = tokio::net::lookup_host((name.as_str(), 0)).await?;
+            let public: Vec<_> = found.filter(|it| is_public(it.ip())).collect();
+            if public.is_empty() {
+                return Err(
+                    "the name leads into a private network; grant the IP address instead".into()
+                );
+            }
+            Ok(Box::new(public.into_iter()) as Addrs)
+        })
+    }
+}
+
+fn is_public(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        IpAddr::V4(it) => {
+            // "This network", the shared space of RFC 6598 that VPNs use, multicast and beyond.
+            let is_special = matches!(it.octets(), [0 | 224.., ..] | [100, 64..128, ..]);
+            !(is_special || it.is_private() || it.is_loopback() || it.is_link_local())
+        }
+        // Global unicast, 2000::/3.
+        IpAddr::V6(it) => it.segments()[0] >> 13 == 1,
+    }
+}
+
 /// Fetches pages. It follows no redirect, which could lead to a host that is not granted.
 #[derive(Debug, Default)]
 pub struct WebClient(OnceCell<Client>);
@@ -69,9 +103,16 @@ impl WebClient {
     /// # Errors
     /// Why there is none, in words.
     pub async fn get(&self, url: Url) -> Result<String, String> {
-        let waits = ServerWaits { connect: PAGE_WAIT, ..ServerWaits::default() };
-        let client = self.0.get_or_try_init(async || upstream::client(waits, &Access::default()));
-        let request = client.await.map_err(|error| error.to_string())?.get(url);
+        let build = async || {
+            let tls = upstream::tls(&Access::default()).map_err(|error| error.to_string())?;
+            let builder =
+                Client::builder().use_preconfigured_tls(tls).no_proxy().redirect(Policy::none());
+            builder
+                .dns_resolver(Arc::new(PublicResolver))
+                .build()
+                .map_err(|error| error.to_string())
+        };
+        let request = self.0.get_or_try_init(build).await?.get(url);
         let answer = request.header("user-agent", "bizra-agent").timeout(PAGE_WAIT).send().await;
         let answer = answer.map_err(|error| upstream::reason_of(&error))?;
         if !answer.status().is_success() {

@@ -259,7 +259,7 @@ pub(super) fn client(waits: ServerWaits, access: &Access) -> Result<Client, Serv
 
 /// Whom to believe: those in the file, or those the system trusts. The system's store is read only
 /// where there is one; without it, every certificate is refused when a connection is made.
-fn tls(access: &Access) -> Result<rustls::ClientConfig, ServerError> {
+pub(super) fn tls(access: &Access) -> Result<rustls::ClientConfig, ServerError> {
     let mut roots = rustls::RootCertStore::empty();
     match &access.ca_file {
         Some(path) => {

@@ -118,7 +118,7 @@ async fn tools(generation: &Generation) -> Result<Vec<Value>, ApiError> {
         "description": "Has a model of this node answer a prompt. The node signs the answer.",
         "inputSchema": { "type": "object", "properties": properties, "required": ["prompt"] },
     });
-    let others = generation.app.handles.agents.tools(generation.deadline).await?;
+    let others = generation.app.handles.agents.tools(generation.deadline, None).await?;
     let others = others.into_iter().map(|tool| {
         let description = tool.description.unwrap_or_default();
         json!({ "name": tool.name, "description": description, "inputSchema": tool.parameters })

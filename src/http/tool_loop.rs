@@ -40,7 +40,9 @@ pub(super) async fn describe(
     if count > 1 {
         return Err(invalid_at("UNSUPPORTED_PARAMETER", "n", "with tools of the node, n is 1"));
     }
-    let known = generation.app.handles.agents.tools(generation.deadline).await?;
+    let owner = |tool: &Tool| Some(tool.name.strip_prefix(PREFIX)?.split_once("__")?.0.to_owned());
+    let owners = raw.tools.iter().filter_map(owner).collect();
+    let known = generation.app.handles.agents.tools(generation.deadline, Some(owners)).await?;
     for (index, tool) in raw.tools.iter_mut().enumerate() {
         let Some(name) = tool.name.strip_prefix(PREFIX) else { continue };
         let found = known.iter().find(|it| it.name == name).ok_or_else(|| {

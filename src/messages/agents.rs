@@ -51,8 +51,9 @@ requests! {
         message => Message { agent: String, text: String } -> Result<AgentReply, AgentError>, once;
         /// Ends an agent.
         kill => Kill { agent: String } -> Result<Arc<AgentRecord>, AgentError>;
-        /// The tools of agents and of MCP servers, each named `OWNER__TOOL`.
-        tools => Tools {} -> Vec<Tool>;
+        /// The tools of agents and of MCP servers, each named `OWNER__TOOL`. With `owners`, no other server is
+        /// started or waited for.
+        tools => Tools { owners: Option<Vec<String>> } -> Vec<Tool>;
         /// Calls a tool and seals the call. `cause` is the answer in which a model asked for it.
         call_tool => CallTool { name: String, arguments: Value, cause: Option<SealedEnvelope> }
             -> Result<ToolResult, AgentError>, once;

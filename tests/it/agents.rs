@@ -163,7 +163,10 @@ async fn an_agent_reads_its_folder_and_nothing_beside_it() {
 async fn agents_fetch_learn_and_write_to_each_other() {
     let at = place(|_| ()).await;
     let host = at.node.address().to_string();
-    run(&at, "web", "web", json!({ "hosts": [host] })).await;
+    let name = format!("localhost:{}", at.node.address().port());
+    run(&at, "web", "web", json!({ "hosts": [host, name] })).await;
+    let refused = send(&at, "web", &format!("chttp://{name}/v1/models")).await;
+    assert!(refused.contains("private network"), "{refused}");
     assert!(send(&at, "web", &format!("chttp://{host}/v1/models")).await.contains("\"list\""));
     assert!(send(&at, "web", &format!("chttp://{host}/v1//models")).await.contains("answers 308"));
 

@@ -106,11 +106,12 @@ impl Ending {
         json!({ "type": "agent-ending", "permit": permit, "is_done": self.is_done, "text": self.text })
     }
 
-    /// Whether its envelope is signed and says just that. It may be of any age: the way home can be long.
-    pub fn is_sealed(&self, permit: &Permit) -> bool {
+    /// Whether its envelope is signed with `public_key` and says just that. It may be of any age: the way home can be long.
+    pub fn is_sealed(&self, permit: &Permit, public_key: &str) -> bool {
         let any_time = Options { future_ms_max: i64::MAX / 2, ..Options::default() };
         self.envelope.as_ref().is_some_and(|envelope| {
-            envelope["payload"] == self.payload(permit)
+            envelope["public_key"] == public_key
+                && envelope["payload"] == self.payload(permit)
                 && verify(envelope.to_string().as_bytes(), 0, &any_time).is_valid()
         })
     }
@@ -121,6 +122,10 @@ impl Ending {
 pub struct AgentLog(pub VecDeque<String>);
 
 impl AgentLog {
+    pub(crate) fn is_within_limits(&self) -> bool {
+        self.0.len() <= LOG_LINES_MAX && self.0.iter().all(|line| line.len() <= LINE_BYTES_MAX)
+    }
+
     /// Adds a line, shortened if need be.
     pub fn push(&mut self, line: &str) {
         self.0.drain(..(self.0.len() + 1).saturating_sub(LOG_LINES_MAX));

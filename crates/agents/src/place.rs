@@ -20,11 +20,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bizra_domain::envelope::PARENTS_MAX;
 use bizra_domain::inference::tools::Tool;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::agent::{Agent, AgentError, Ending, Event, Letter, Next, TEXT_BYTES_MAX, clip};
+use crate::agent::{
+    Agent, AgentError, Ending, Event, Letter, Next, TEXT_BYTES_MAX, ToolCall, clip,
+};
 use crate::permit::{Grant, Permit, SECONDS_MAX, check_name};
 use crate::sandbox::{Effects, TurnError};
 
@@ -43,8 +46,8 @@ const SKEW_MS: u64 = 300_000;
 /// Agents that have ended or moved on and are still shown. The oldest go first.
 const PAST_MAX: usize = 256;
 
-/// Decided hops that are remembered; each takes about a hundred bytes.
-const DECISIONS_MAX: usize = 65_536;
+/// Decided hops that are remembered for each source; each takes about 150 bytes.
+const DECISIONS_MAX: usize = 8192;
 
 /// Messages that wait for one agent, and their bytes together.
 const INBOX_MAX: usize = 64;
@@ -84,7 +87,7 @@ pub enum Location {
     Leaving(Ticket),
     /// The node with this peer id may have taken it over.
     InDoubt(Ticket, String),
-    /// It was taken over; with the signature of the receipt.
+    /// It was taken over; with the signature of the receipt, which is empty if it was killed while in doubt.
     Away(Ticket, String),
 }
 
@@ -167,6 +170,28 @@ impl AgentRecord {
     }
 }
 
+/// Whether honest places could have made this agent. One that arrives is only as honest as its source.
+fn is_within_limits(agent: &Agent) -> bool {
+    let Agent { permit, pending, inbox, log, proofs, ending, .. } = agent;
+    let fits = |event: &Event| match event {
+        Event::Message(Letter { sender: name, .. }) | Event::Call(ToolCall { name, .. })
+            if name.len() > 64 =>
+        {
+            false
+        }
+        _ => event.bytes() <= TEXT_BYTES_MAX,
+    };
+    agent.storage_bytes() <= if ending.is_some() { 0 } else { permit.grant.storage_bytes }
+        && pending.iter().all(|(_, event)| fits(event))
+        && inbox.iter().all(|(_, event)| fits(event))
+        && inbox.len() <= INBOX_MAX
+        && inbox.iter().map(|(_, event)| event.bytes()).sum::<usize>() <= INBOX_BYTES_MAX
+        && log.is_within_limits()
+        && proofs.len() <= PARENTS_MAX
+        && proofs.iter().all(|(id, hash)| id.len() + hash.len() <= 128)
+        && ending.iter().all(|it| it.text.len() <= TEXT_BYTES_MAX)
+}
+
 fn check_text(bytes: usize) -> Result<(), AgentError> {
     let error =
         || AgentError::Invalid(format!("a text for an agent has at most {TEXT_BYTES_MAX} bytes"));
@@ -178,7 +203,7 @@ fn check_text(bytes: usize) -> Result<(), AgentError> {
 pub enum JournalRow {
     /// Under the agent's id.
     Agent(Box<AgentRecord>),
-    /// Whether a hop was taken, and until when somebody may ask; under the agent's id and the hop.
+    /// Whether a hop was taken, and until when somebody may ask; under its source, the agent's id and the hop.
     Decision(bool, u64),
 }
 
@@ -491,6 +516,14 @@ impl Place {
     pub fn kill(&self, name: &str, now_ms: u64) -> Result<Changes, AgentError> {
         let seen = self.find(name)?;
         let reason = match &seen.location {
+            // A visitor that waits for another node would keep its room for as long as that is silent.
+            Location::InDoubt(ticket, _) if seen.home.is_some() => {
+                let away = Location::Away(ticket.clone(), String::new());
+                return Ok(self.update(seen, now_ms, |record| record.location = away));
+            }
+            Location::Leaving(_) if seen.agent.ending.is_some() => {
+                return Ok(self.turn_back(seen, "it was killed", now_ms));
+            }
             _ if seen.agent.ending.is_some() => return Ok(Changes::default()),
             Location::Here | Location::Leaving(_) => "it was killed".to_owned(),
             Location::InDoubt(Ticket { to, .. }, _) | Location::Away(Ticket { to, .. }, _) => {
@@ -619,7 +652,9 @@ impl Place {
                 AgentRecord::new(agent.clone(), Some(issuer.to_owned()))
             }
         };
-        self.check_decisions()?;
+        if !is_within_limits(agent) {
+            return refuse("it carries more than an agent can have gathered");
+        }
         // Whoever waited for these did so at another node.
         record.agent.inbox.iter_mut().for_each(|(number, _)| *number = None);
         if agent.ending.as_ref().is_some_and(|it| it.envelope.is_none() || record.home.is_some()) {
@@ -640,23 +675,25 @@ impl Place {
         Ok(record)
     }
 
-    /// At the destination: decides a hop, once and for all. It is taken if there is an `arrival`, which
+    /// At the destination: decides a hop from the peer `source`, once and for all. It is taken if there is an `arrival`, which
     /// [`Place::admit`] has just given.
     ///
     /// # Errors
     /// When no more decisions can be remembered.
     pub fn decide(
         &self,
+        source: &str,
         permit: &Permit,
         hop: u32,
         arrival: Option<AgentRecord>,
         now_ms: u64,
     ) -> Result<(bool, Changes), AgentError> {
-        let (key, mut changes) = (format!("{:.32}/{hop}", permit.agent), Changes::default());
+        let (key, mut changes) =
+            (format!("{source}/{:.32}/{hop}", permit.agent), Changes::default());
         if let Some((is_taken, _)) = self.decisions.get(&key) {
             return Ok((*is_taken, changes));
         }
-        self.check_decisions()?;
+        self.check_decisions(source)?;
         let expires_ms =
             permit.expires_ms(&permit.grant).clamp(now_ms, now_ms + SECONDS_MAX * 1000);
         let is_taken = arrival.is_some();
@@ -667,12 +704,19 @@ impl Place {
         Ok((is_taken, changes))
     }
 
-    fn check_decisions(&self) -> Result<(), AgentError> {
+    /// Whether another hop from `source` can be decided. One member cannot use up the room of the others.
+    ///
+    /// # Errors
+    /// When no more of its decisions can be remembered.
+    pub fn check_decisions(&self, source: &str) -> Result<(), AgentError> {
         let full = || {
             AgentError::Unavailable(format!(
-                "the place remembers {DECISIONS_MAX} trips, until their permits end"
+                "the place remembers {DECISIONS_MAX} trips from this member, until their permits end"
             ))
         };
-        (self.decisions.len() < DECISIONS_MAX).then_some(()).ok_or_else(full)
+        let prefix = format!("{source}/");
+        let decided =
+            self.decisions.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
+        (decided.count() < DECISIONS_MAX).then_some(()).ok_or_else(full)
     }
 }

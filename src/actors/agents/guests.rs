@@ -1,8 +1,9 @@
 //! The threads on which guests are compiled and run. They have a low priority, so that a guest that computes
 //! gets only the time that the rest of the node leaves.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use bizra_agents::agent::AgentError;
 use bizra_agents::place::CODES_MAX;
@@ -14,16 +15,19 @@ use tokio_util::task::AbortOnDropHandle;
 use super::unavailable;
 use crate::actor::joined;
 
-/// Compiled components, the one used last at the back.
+/// How long code is kept that no agent here needs: one may be on its way.
+const UNUSED_TIME: Duration = Duration::from_secs(300);
+
+/// Compiled components and when they were used, the latest at the back.
 #[derive(Debug, Default)]
-struct CodeCache(Mutex<VecDeque<Arc<Code>>>);
+struct CodeCache(Mutex<VecDeque<(Arc<Code>, Instant)>>);
 
 impl CodeCache {
     fn find(&self, digest: &str) -> Option<Arc<Code>> {
         let mut codes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = codes.iter().position(|code| code.digest() == digest)?;
-        let code = codes.remove(at)?;
-        codes.push_back(Arc::clone(&code));
+        let at = codes.iter().position(|(code, _)| code.digest() == digest)?;
+        let (code, _) = codes.remove(at)?;
+        codes.push_back((Arc::clone(&code), Instant::now()));
         Some(code)
     }
 
@@ -36,7 +40,7 @@ impl CodeCache {
         if codes.len() == CODES_MAX {
             codes.pop_front();
         }
-        codes.push_back(Arc::clone(&code));
+        codes.push_back((Arc::clone(&code), Instant::now()));
         Ok(code)
     }
 }
@@ -76,6 +80,12 @@ impl Guests {
 
     pub(super) fn find(&self, digest: &str) -> Option<Arc<Code>> {
         self.codes.find(digest)
+    }
+
+    /// Frees compiled code whose digest is not `needed`.
+    pub(super) fn retain(&self, needed: &BTreeSet<&str>) {
+        let mut codes = self.codes.0.lock().unwrap_or_else(PoisonError::into_inner);
+        codes.retain(|(code, used)| needed.contains(code.digest()) || used.elapsed() < UNUSED_TIME);
     }
 
     /// One at a time. A compilation cannot be stopped, so its result is kept also when the caller has left.

@@ -21,14 +21,19 @@ fn qualified(owner: &str, tools: &[Tool]) -> Vec<Tool> {
 }
 
 impl PlaceService {
-    pub(super) async fn tools(&self) -> Vec<Tool> {
+    pub(super) async fn tools(&self, owners: Option<&[String]>) -> Vec<Tool> {
         let of_agents = |place: &Place| -> Vec<Tool> {
             let active = place.records().filter(|it| it.is_active());
             active.flat_map(|it| qualified(&it.agent.permit.name, &it.tools)).collect()
         };
         let mut all = self.journal.read(of_agents).await;
-        let listed = join_all(self.servers.values().map(|server| server.tools())).await;
-        for (server, tools) in self.servers.keys().zip(listed) {
+        let wanted: Vec<_> = self
+            .servers
+            .iter()
+            .filter(|(name, _)| owners.is_none_or(|it| it.contains(name)))
+            .collect();
+        let listed = join_all(wanted.iter().map(|(_, server)| server.tools())).await;
+        for ((server, _), tools) in wanted.into_iter().zip(listed) {
             match tools {
                 Ok(tools) => all.extend(qualified(server, &tools)),
                 Err(error) => warn!(actor = NAME, server, %error, "an MCP server lists no tools"),
@@ -45,6 +50,8 @@ impl PlaceService {
         cause: Option<SealedEnvelope>,
     ) -> Result<ToolResult, AgentError> {
         let (owner, tool) = name.split_once("__").ok_or(AgentError::Unknown)?;
+        // A call that could not be sealed is not made.
+        self.journal.check_writable()?;
         let mut code = None;
         let call = async {
             if let Some(server) = self.servers.get(owner) {

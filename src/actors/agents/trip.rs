@@ -92,6 +92,16 @@ impl PlaceService {
         }
     }
 
+    /// Whether this is a visitor whose home has left the federation.
+    pub(super) fn is_orphan(&self, record: &AgentRecord) -> bool {
+        let view = self.node.membership.borrow();
+        record
+            .home
+            .as_ref()
+            .zip(view.as_ref())
+            .is_some_and(|(home, view)| view.roster.member(home).is_none())
+    }
+
     async fn ask(
         &self,
         card: &MemberCard,
@@ -232,12 +242,13 @@ impl PlaceService {
             while let Some(ended) = arrivals.try_join_next() {
                 joined(ended).await;
             }
-            if arrivals.len() >= ARRIVALS_MAX || self.member(|card| card.peer_id == peer).is_err() {
+            let Ok(source) = self.member(|card| card.peer_id == peer) else { continue };
+            if arrivals.len() >= ARRIVALS_MAX {
                 continue;
             }
             let place = Arc::clone(self);
             arrivals.spawn(async move {
-                let received = timeout(place.trip_limit(), place.receive(frames)).await;
+                let received = timeout(place.trip_limit(), place.receive(&source, frames)).await;
                 if let Err(error) = received.map_err(unavailable).flatten() {
                     debug!(actor = NAME, peer, %error, "an arrival broke off");
                 }
@@ -245,15 +256,21 @@ impl PlaceService {
         }
     }
 
-    async fn receive(&self, mut frames: FrameStream) -> Result<(), AgentError> {
+    async fn receive(
+        &self,
+        source: &MemberCard,
+        mut frames: FrameStream,
+    ) -> Result<(), AgentError> {
         let answer = match frames.receive_question().await.map_err(unavailable)? {
-            TripRequest::Ask(permit, hop) => self.decide(&permit, hop, None, |_| None).await?,
+            TripRequest::Ask(permit, hop) => {
+                self.decide(source, &permit, hop, None, |_| None).await?
+            }
             TripRequest::Offer(agent) => {
                 let issuer = self
                     .member(|card| card.public_key == agent.permit.issuer)
                     .ok()
                     .map(|card| card.peer_id);
-                match self.prepare(&agent, issuer.as_deref(), &mut frames).await {
+                match self.prepare(source, &agent, issuer.as_deref(), &mut frames).await {
                     Ok(code) => {
                         frames.send(&TripAnswer::Ready).await.map_err(unavailable)?;
                         let Ok(TripRequest::Commit) = frames.receive().await else {
@@ -261,7 +278,8 @@ impl PlaceService {
                         };
                         let admit =
                             |place: &Place| place.admit(&agent, issuer.as_deref(), now_ms()).ok();
-                        self.decide(&agent.permit, agent.hop, code.as_deref(), admit).await?
+                        self.decide(source, &agent.permit, agent.hop, code.as_deref(), admit)
+                            .await?
                     }
                     Err(error @ (AgentError::Unavailable(_) | AgentError::DiskFull(_))) => {
                         return Err(error);
@@ -280,17 +298,22 @@ impl PlaceService {
     /// Checks that the agent can run here. Nothing is compiled for one that the place does not admit.
     async fn prepare(
         &self,
+        source: &MemberCard,
         agent: &Agent,
         issuer: Option<&str>,
         frames: &mut FrameStream,
     ) -> Result<Option<Arc<Code>>, AgentError> {
         // A place that cannot write its decision would leave the agent in doubt.
         self.journal.check_writable()?;
+        self.journal.read(|place| place.check_decisions(&source.peer_id)).await?;
         let admit = |place: &Place| place.admit(agent, issuer, now_ms()).map(|it| place.grant(&it));
         let grant = self.journal.read(admit).await?;
         if let Some(ending) = &agent.ending {
             let unproven = || AgentError::Invalid("its envelope does not prove its ending".into());
-            return ending.is_sealed(&agent.permit).then_some(None).ok_or_else(unproven);
+            return ending
+                .is_sealed(&agent.permit, &source.public_key)
+                .then_some(None)
+                .ok_or_else(unproven);
         }
         let code = match self.code(&agent.permit.code).await? {
             Some(code) => code,
@@ -303,6 +326,7 @@ impl PlaceService {
 
     async fn decide(
         &self,
+        source: &MemberCard,
         permit: &Permit,
         hop: u32,
         code: Option<&Code>,
@@ -311,7 +335,8 @@ impl PlaceService {
         let mut is_taken = false;
         let decide = |place: &Place| {
             let changes;
-            (is_taken, changes) = place.decide(permit, hop, admit(place), now_ms())?;
+            (is_taken, changes) =
+                place.decide(&source.peer_id, permit, hop, admit(place), now_ms())?;
             Ok(changes)
         };
         self.journal.write(code, decide).await?;

@@ -107,7 +107,7 @@ fn a_visitor_gets_what_permit_and_place_both_allow_and_no_name() {
         agent(0, Grant { tokens: 99, fuel: 5, patterns: true, folders, ..Grant::default() });
     let record = place.admit(&visitor, Some("peer"), 0).unwrap();
     assert_eq!(place.grant(&record), Grant { tokens: 10, fuel: 5, ..Grant::default() });
-    place.apply(place.decide(&visitor.permit, 0, Some(record), 0).unwrap().1.rows);
+    place.apply(place.decide("peer", &visitor.permit, 0, Some(record), 0).unwrap().1.rows);
     assert!(place.find("a0").is_err());
     for (other, reason) in
         [(Agent { hop: 9, ..visitor }, "second copy"), (agent(1, Grant::default()), "visitors_max")]
@@ -152,4 +152,63 @@ fn the_oldest_endings_are_forgotten() {
             && place.find("a1").is_ok()
             && place.codes(&Default::default()).is_empty()
     );
+}
+
+#[test]
+fn an_arrival_carries_no_more_than_honest_places_give_it() {
+    let paddings: [fn(&mut Agent); 5] = [
+        |it| it.proofs = vec![Default::default(); 65],
+        |it| it.log.0 = vec![String::new(); 65].into(),
+        |it| it.inbox = vec![(None, Event::Timer); 65].into(),
+        |it| it.pending = Some((0, Event::Start("x".repeat(1 << 17)))),
+        |it| {
+            it.inbox.push_back((
+                None,
+                Event::Message(Letter { sender: "x".repeat(99), text: String::new() }),
+            ))
+        },
+    ];
+    for pad in paddings {
+        let mut padded = agent(0, Grant::default());
+        pad(&mut padded);
+        assert!(
+            place(1)
+                .admit(&padded, Some("peer"), 0)
+                .unwrap_err()
+                .to_string()
+                .contains("carries more")
+        );
+    }
+}
+
+#[test]
+fn a_member_that_asks_about_invented_hops_blocks_only_itself() {
+    let (mut place, visitor) = (place(1), agent(0, Grant::default()));
+    let is_blocked = (0..10_000).any(|hop| {
+        place
+            .decide("liar", &visitor.permit, hop, None, 0)
+            .map(|(_, changes)| place.apply(changes.rows))
+            .is_err()
+    });
+    let record = place.admit(&visitor, Some("peer"), 0).ok();
+    assert!(is_blocked && place.decide("peer", &visitor.permit, 0, record, 0).unwrap().0);
+}
+
+#[test]
+fn a_kill_frees_the_room_of_a_visitor_whose_home_is_silent() {
+    for is_in_doubt in [false, true] {
+        let (mut place, visitor) = (place(1), agent(0, Grant::default()));
+        let (id, record) = (&visitor.permit.agent, place.admit(&visitor, Some("peer"), 0).ok());
+        place.apply(place.decide("peer", &visitor.permit, 0, record, 0).unwrap().1.rows);
+        place.apply(place.kill(id, 0).unwrap().rows);
+        place.apply(place.sealed(place.find(id).unwrap(), json!({}), 0).rows);
+        if is_in_doubt {
+            place.apply(place.commit(place.find(id).unwrap(), "peer").unwrap().rows);
+        }
+        let has_room =
+            |place: &Place| place.admit(&agent(1, Grant::default()), Some("peer"), 0).is_ok();
+        assert!(!has_room(&place));
+        place.apply(place.kill(id, 0).unwrap().rows);
+        assert!(has_room(&place));
+    }
 }

@@ -127,8 +127,9 @@ impl World {
             }
             Message::Commit | Message::Ask => {
                 let arrival = matches!(message, Message::Commit).then(admit).flatten();
-                let (is_taken, changes) =
-                    place.decide(&agent.permit, agent.hop, arrival, now_ms).unwrap();
+                let (is_taken, changes) = place
+                    .decide(&from.to_string(), &agent.permit, agent.hop, arrival, now_ms)
+                    .unwrap();
                 (if is_taken { "yes" } else { "no" }, changes, Some(Message::Decided(is_taken)))
             }
             Message::Decided(is_taken) => {
