@@ -259,6 +259,8 @@ def a_form_and_a_demanded_call_are_held():
     assert call.function.name == "move" and answer.choices[0].finish_reason == "tool_calls"
     assert type(json.loads(call.function.arguments)["x"]) is bool, call
     assert is_valid(answer.model_extra["bizra"]["envelope"])
+    whole["max_tokens"] = answer.usage.completion_tokens - 3
+    assert ask(tools=[tool], tool_choice="required").choices[0].finish_reason == "length"
 
 
 def texts_get_their_vectors():
