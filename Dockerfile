@@ -21,7 +21,7 @@ ENV BIZRA_DATA_DIR=/data BIZRA_HTTP__HOST=0.0.0.0 BIZRA_HTTP__INSECURE=true BIZR
 USER 65532:65532
 WORKDIR /data
 VOLUME /data
-EXPOSE 3001 7946
+EXPOSE 3001 7946 7946/udp
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["bizra", "health"]
 ENTRYPOINT ["bizra-api"]
 
@@ -30,6 +30,6 @@ COPY --from=build /out /
 ENV BIZRA_DATA_DIR=/data BIZRA_HTTP__HOST=0.0.0.0 BIZRA_HTTP__INSECURE=true BIZRA_GOSSIP__MDNS=false
 WORKDIR /data
 VOLUME /data
-EXPOSE 3001 7946
+EXPOSE 3001 7946 7946/udp
 HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["bizra", "health"]
 ENTRYPOINT ["bizra-api"]

@@ -19,6 +19,7 @@ spec:
   ports:
     - { name: http, port: 3001 }
     - { name: gossip, port: 7946 }
+    - { name: gossip-quic, port: 7946, protocol: UDP }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -68,6 +69,7 @@ spec:
           ports:
             - { name: http, containerPort: 3001 }
             - { name: gossip, containerPort: 7946 }
+            - { name: gossip-quic, containerPort: 7946, protocol: UDP }
           # Keys are read and the store is opened: after a crash this may take longer than usual.
           startupProbe:
             httpGet: { path: /livez, port: http }

@@ -385,8 +385,10 @@ pub struct EdgeConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Speculation {
-    /// It does not guess. A wrong guess costs time, so guessing is for those who have measured it.
+    /// It guesses for the models for which `bizra engine tune` has measured that this pays.
     #[default]
+    Auto,
+    /// It does not guess.
     None,
     /// Where the last 24 tokens stood before, it guesses what followed then.
     NgramMod,
@@ -477,6 +479,8 @@ pub struct GossipConfig {
     /// Port for other nodes; 0 is any free one. It is open only while the node belongs to a federation or
     /// has invited somebody.
     pub port: u16,
+    /// Addresses at which others reach it and which it cannot see itself, as that of a router that forwards the port.
+    pub advertise: Vec<std::net::SocketAddr>,
     /// Prompts of other members that the node answers at once; 0 is none.
     pub parallel: usize,
     /// Whether it announces itself in the local network, so that members find it at a new address.
@@ -492,6 +496,7 @@ impl Default for GossipConfig {
         Self {
             host: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             port: 7946,
+            advertise: Vec::new(),
             parallel: 2,
             mdns: true,
             check_percent: 5,

@@ -1,9 +1,10 @@
-//! The way to other nodes: libp2p over TCP, encrypted by Noise. Each side knows the key of the other's
-//! transport, which is its peer id; who may do what is for the caller to decide.
+//! The way to other nodes: libp2p over QUIC, or over TCP with Noise where UDP does not get through. Each side knows
+//! the key of the other's transport, which is its peer id; who may do what is for the caller to decide.
+//!
+//! Both transports have the same port number, so nodes tell each other only their TCP addresses.
 //!
 //! The swarm has a task of its own. When that ends, [`P2pNetwork::is_running`] says so.
 
-use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -14,12 +15,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{SinkExt, StreamExt};
 use libp2p::connection_limits::{self, ConnectionLimits};
-use libp2p::core::transport::{ListenerId, TransportError};
+use libp2p::core::transport::TransportError;
 use libp2p::identity::Keypair;
 use libp2p::multiaddr::Protocol;
-use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
-use libp2p::swarm::{DialError, NetworkBehaviour, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, StreamProtocol, Swarm, SwarmBuilder, noise, tcp, yamux};
+use libp2p::swarm::DialError;
+use libp2p::{Multiaddr, PeerId, StreamProtocol, SwarmBuilder, dcutr, noise, quic, tcp, yamux};
 use libp2p_stream as stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -27,16 +27,19 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
 use tokio_util::task::AbortOnDropHandle;
-use tracing::debug;
 
 use crate::domain::gossip::PeerTrouble;
+use driver::{Behaviour, SwarmCommand, SwarmDriver};
 use nearby::Neighbours;
+use paths::Paths;
 use pending::PendingLimit;
-use relay::{Paths, Served};
+use relay::Served;
 
+mod driver;
 pub mod link;
 pub mod membership;
 mod nearby;
+mod paths;
 mod pending;
 mod relay;
 
@@ -46,8 +49,8 @@ const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Connections from others: members have one or two, and who is none soon has none.
 const CONNECTIONS_MAX: u32 = 128;
 
-/// Connections of one peer. When both dial at once there are two, and one that has died may linger.
-const CONNECTIONS_PER_PEER_MAX: u32 = 4;
+/// Connections of one peer. When both dial at once there are two relayed and two direct ones; dead ones may linger.
+const CONNECTIONS_PER_PEER_MAX: u32 = 8;
 
 /// A connection without a stream is closed after this time; members speak more often.
 const IDLE: Duration = Duration::from_secs(15);
@@ -62,8 +65,8 @@ const HANDSHAKE_WAIT: Duration = Duration::from_secs(4);
 const TRIES_MAX: u32 = 5;
 const TRY_PAUSE: Duration = Duration::from_millis(3);
 
-/// Orders that wait for the swarm.
-const ORDERS_MAX: usize = 64;
+/// Commands that wait for the swarm.
+const COMMANDS_MAX: usize = 64;
 
 /// Why there is no way to another node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -100,36 +103,11 @@ impl P2pError {
     }
 }
 
-#[derive(NetworkBehaviour)]
-struct Behaviour {
-    pending: PendingLimit,
-    limits: connection_limits::Behaviour,
-    streams: stream::Behaviour,
-    relay: libp2p::relay::Behaviour,
-    relay_client: libp2p::relay::client::Behaviour,
-}
-
-/// Takes whether there is a connection, or why there is none.
-type Connected = oneshot::Sender<Result<(), P2pError>>;
-
-#[derive(Debug)]
-enum Order {
-    /// Connects to a peer unless there is a connection, and says when there is one.
-    Connect {
-        peer: PeerId,
-        addresses: Vec<Multiaddr>,
-        connected: Connected,
-    },
-    Disconnect(PeerId),
-    /// Has a peer pass on connections of others to this node: at its address with the mark of a circuit.
-    Reserve(PeerId, Multiaddr),
-}
-
 /// The node in the network; cheap to clone. The last clone closes it.
 #[derive(Clone)]
 pub struct P2pNetwork {
     control: stream::Control,
-    orders: mpsc::Sender<Order>,
+    commands: mpsc::Sender<SwarmCommand>,
     listening: watch::Receiver<Vec<Multiaddr>>,
     neighbours: Neighbours,
     served: Served,
@@ -152,6 +130,17 @@ impl PartialEq for P2pNetwork {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.task, &other.task)
     }
+}
+
+fn quic_settings(mut config: quic::Config) -> quic::Config {
+    // Shorter than `CONNECT_WAIT`, so that the caller still learns what TCP has found.
+    config.handshake_timeout = Duration::from_secs(2);
+    // Nothing tells of a node that was killed but its silence. Milliseconds.
+    config.max_idle_timeout = 6000;
+    config.keep_alive_interval = Duration::from_secs(1);
+    // Bytes that the other side can make this node hold unread.
+    (config.max_stream_data, config.max_connection_data) = (512 << 10, 4 << 20);
+    config
 }
 
 fn keypair(secret: &[u8; 32]) -> Result<Keypair, P2pError> {
@@ -180,6 +169,7 @@ impl P2pNetwork {
             relay: served.relay(key.public().to_peer_id()),
             relay_client,
             pending: PendingLimit::default(),
+            hole_punching: dcutr::Behaviour::new(key.public().to_peer_id()),
             limits: connection_limits::Behaviour::new(limits),
             streams: stream::Behaviour::new(),
         };
@@ -188,29 +178,32 @@ impl P2pNetwork {
             .with_tokio()
             .with_tcp(tcp, noise::Config::new, yamux::Config::default)
             .map_err(|error| failed(&error))?
+            .with_quic_config(quic_settings)
             .with_relay_client(noise::Config::new, yamux::Config::default)
             .map_err(|error| failed(&error))?
             .with_behaviour(behaviour)
             .map_err(|error| failed(&error))?
-            .with_swarm_config(|config| config.with_idle_connection_timeout(IDLE))
+            .with_swarm_config(|config| config.with_idle_connection_timeout(IDLE).with_smart_dial())
             .with_connection_timeout(HANDSHAKE_WAIT)
             .build();
         let at = |host: IpAddr, port| Multiaddr::from(host).with(Protocol::Tcp(port));
+        let mut tcp = vec![at(host, port)];
         swarm.listen_on(at(host, port)).map_err(|error| failed(&error))?;
-        if host == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-            // A machine without IPv6 does without.
-            let _ = swarm.listen_on(at(IpAddr::V6(Ipv6Addr::UNSPECIFIED), port));
+        let ipv6 = at(Ipv6Addr::UNSPECIFIED.into(), port);
+        // A machine without IPv6 does without.
+        if host == Ipv4Addr::UNSPECIFIED && swarm.listen_on(ipv6.clone()).is_ok() {
+            tcp.push(ipv6);
         }
         let control = swarm.behaviour().streams.new_control();
         let peer_id = *swarm.local_peer_id();
-        let (orders, orders_taken) = mpsc::channel(ORDERS_MAX);
+        let (commands, received) = mpsc::channel(COMMANDS_MAX);
         let (shown, listening) = watch::channel(Vec::new());
-        let task = tokio::spawn(run(swarm, orders_taken, shown, paths.clone()));
+        let task = tokio::spawn(SwarmDriver::new(swarm, &tcp, shown, paths.clone()).run(received));
         let task = Arc::new(AbortOnDropHandle::new(task));
         let (neighbours, is_local) = (Neighbours::default(), host.is_loopback());
         Ok(Self {
             control,
-            orders,
+            commands,
             listening,
             neighbours,
             served,
@@ -326,14 +319,17 @@ impl P2pNetwork {
             let mut addresses = self.neighbours.addresses_of(&peer);
             addresses.extend(told);
             let (connected, is_connected) = oneshot::channel();
-            let order = Order::Connect { peer, addresses, connected };
-            self.orders.send(order).await.map_err(|_| P2pError::Ended)?;
+            let command = SwarmCommand::Connect { peer, addresses, connected };
+            self.commands.send(command).await.map_err(|_| P2pError::Ended)?;
             is_connected.await.map_err(|_| P2pError::Ended)??;
             let stream =
                 self.control.clone().open_stream(peer, StreamProtocol::new(protocol)).await;
             stream.map(FrameStream::new).map_err(|error| unreachable(error.to_string()))
         };
         tokio::time::timeout(CONNECT_WAIT, opened).await.unwrap_or_else(|_| {
+            if !self.paths.of(peer).is_empty() {
+                return Err(unreachable("it is connected and does not answer".to_owned()));
+            }
             let reason = "no answer; a firewall may drop the connection";
             let reason = format!("{}: {reason}", addresses.join(", "));
             Err(P2pError::Unreachable(PeerTrouble::NoAnswer, reason))
@@ -348,8 +344,8 @@ impl P2pNetwork {
     /// Has a member that is connected pass connections of others to this node. Asked again, it changes nothing.
     pub fn reserve(&self, peer_id: &str, address: &str) {
         if let (Ok(peer), Ok(address)) = (peer_id.parse(), detour(peer_id, address).parse()) {
-            // With so many orders waiting it is asked again.
-            let _ = self.orders.try_send(Order::Reserve(peer, address));
+            // With so many commands waiting it is asked again.
+            let _ = self.commands.try_send(SwarmCommand::Reserve(peer, address));
         }
     }
 
@@ -358,11 +354,31 @@ impl P2pNetwork {
         peer_id.parse().is_ok_and(|peer| self.paths.is_relayed(peer))
     }
 
+    /// Where the packets of a peer come from, as a multiaddress, if it is connected directly. Behind a router that
+    /// is an address which the peer itself does not know.
+    pub fn observed_address(&self, peer_id: &str) -> Option<String> {
+        Some(self.paths.direct(peer_id.parse().ok()?)?.to_string())
+    }
+
+    /// Notes what a member has as [`Self::observed_address`] of this node. Relayed peers try it for a direct path.
+    pub fn add_observed_address(&self, address: &str) {
+        // Only IP address and port are believed. Seen over TCP, the UDP port is a guess; most routers keep it.
+        if let Some(address) = address.parse().ok().as_ref().and_then(over_quic) {
+            // If the queue is full, the next answer has it again.
+            let _ = self.commands.try_send(SwarmCommand::Observed(address));
+        }
+    }
+
+    /// Who ended the last connection to a peer, in words, while there is none.
+    pub fn last_ending(&self, peer_id: &str) -> Option<&'static str> {
+        self.paths.ending(peer_id.parse().ok()?)
+    }
+
     /// Closes what connections there are to a peer, which may be dead without anybody's knowing.
     pub fn disconnect(&self, peer_id: &str) {
         if let Ok(peer) = peer_id.parse() {
-            // With so many orders waiting it is asked again.
-            let _ = self.orders.try_send(Order::Disconnect(peer));
+            // With so many commands waiting it is asked again.
+            let _ = self.commands.try_send(SwarmCommand::Disconnect(peer));
         }
     }
 }
@@ -370,6 +386,27 @@ impl P2pNetwork {
 /// The address of whoever has reserved a way through the member `peer_id`, which is at `address`.
 pub fn detour(peer_id: &str, address: &str) -> String {
     format!("{address}/p2p/{peer_id}/p2p-circuit")
+}
+
+/// An address as nodes tell it to each other.
+pub fn multiaddress(address: &SocketAddr) -> String {
+    Multiaddr::from(address.ip()).with(Protocol::Tcp(address.port())).to_string()
+}
+
+/// The QUIC address that has the IP address and port of a direct one.
+fn over_quic(address: &Multiaddr) -> Option<Multiaddr> {
+    let mut parts = address.iter();
+    let (ip @ (Protocol::Ip4(_) | Protocol::Ip6(_)), Protocol::Tcp(port) | Protocol::Udp(port)) =
+        (parts.next()?, parts.next()?)
+    else {
+        return None;
+    };
+    (!is_circuit(address))
+        .then(|| [ip, Protocol::Udp(port), Protocol::QuicV1].into_iter().collect())
+}
+
+fn is_quic(address: &Multiaddr) -> bool {
+    address.iter().any(|part| part == Protocol::QuicV1)
 }
 
 /// Whether an address leads through another member.
@@ -407,82 +444,6 @@ fn is_of_containers(ip: Ipv4Addr, routes: &str, is_bridge: impl Fn(&str) -> bool
     })
 }
 
-async fn run(
-    mut swarm: Swarm<Behaviour>,
-    mut orders: mpsc::Receiver<Order>,
-    listening: watch::Sender<Vec<Multiaddr>>,
-    paths: Paths,
-) {
-    let mut reserved: HashMap<PeerId, ListenerId> = HashMap::new();
-    let mut waiting: HashMap<PeerId, Vec<Connected>> = HashMap::new();
-    let answer = |waiting: &mut HashMap<_, _>, peer: PeerId, outcome: Result<(), P2pError>| {
-        let all: Vec<Connected> = waiting.remove(&peer).unwrap_or_default();
-        for connected in all {
-            let _ = connected.send(outcome.clone());
-        }
-    };
-    loop {
-        tokio::select! {
-            order = orders.recv() => match order {
-                None => return,
-                Some(Order::Connect { peer, connected, .. }) if swarm.is_connected(&peer) => {
-                    let _ = connected.send(Ok(()));
-                }
-                Some(Order::Connect { peer, addresses, connected }) => {
-                    waiting.entry(peer).or_default().push(connected);
-                    let dial = DialOpts::peer_id(peer)
-                        .addresses(addresses)
-                        .condition(PeerCondition::DisconnectedAndNotDialing)
-                        .allocate_new_port()
-                        .build();
-                    match swarm.dial(dial) {
-                        // Whoever dials already waits for the same.
-                        Ok(()) | Err(DialError::DialPeerConditionFalse(_)) => {}
-                        Err(error) => answer(&mut waiting, peer, Err(explain(&error))),
-                    }
-                }
-                Some(Order::Disconnect(peer)) => _ = swarm.disconnect_peer_id(peer),
-                Some(Order::Reserve(relay, address)) => {
-                    if !reserved.contains_key(&relay) && swarm.is_connected(&relay)
-                        && let Ok(listener) = swarm.listen_on(address)
-                    {
-                        reserved.insert(relay, listener);
-                    }
-                }
-            },
-            event = swarm.select_next_some() => match event {
-                SwarmEvent::NewListenAddr { address, .. } if !is_circuit(&address) => {
-                    // A relay tells its own addresses to those who reserve.
-                    swarm.add_external_address(address.clone());
-                    listening.send_modify(|all| all.push(address));
-                }
-                SwarmEvent::ExpiredListenAddr { address, .. } => {
-                    listening.send_modify(|all| all.retain(|known| *known != address));
-                }
-                SwarmEvent::ListenerClosed { listener_id, reason, .. } => {
-                    let before = reserved.len();
-                    reserved.retain(|_, listener| *listener != listener_id);
-                    if let Err(error) = reason && reserved.len() == before {
-                        // The supervisor has it opened again.
-                        tracing::warn!(%error, "the socket to other nodes closed");
-                        return;
-                    }
-                }
-                SwarmEvent::ConnectionClosed { connection_id, .. } => paths.closed(connection_id),
-                SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
-                    paths.opened(connection_id, peer_id, endpoint.is_relayed());
-                    answer(&mut waiting, peer_id, Ok(()));
-                }
-                SwarmEvent::OutgoingConnectionError { peer_id: Some(peer), error, .. } => {
-                    debug!(%peer, %error, "no connection");
-                    answer(&mut waiting, peer, Err(explain(&error)));
-                }
-                _ => {}
-            },
-        }
-    }
-}
-
 /// Why there is no connection: for each address the cause behind all others, and the kind of the most telling.
 fn explain(error: &DialError) -> P2pError {
     let unreachable = |trouble, reason: String| P2pError::Unreachable(trouble, reason);
@@ -506,7 +467,8 @@ fn explain(error: &DialError) -> P2pError {
         }
         format!("{}: {cause}", shown(address))
     };
-    let reasons: Vec<String> = failures.iter().map(cause).collect();
+    // QUIC only ever times out; TCP tells why.
+    let reasons: Vec<String> = failures.iter().filter(|(it, _)| !is_quic(it)).map(cause).collect();
     unreachable(troubles.into_iter().min().unwrap_or(PeerTrouble::Other), reasons.join("; "))
 }
 
@@ -536,7 +498,7 @@ fn shown(address: &Multiaddr) -> String {
         _ => return address.to_string(),
     };
     match parts.next() {
-        Some(Protocol::Tcp(port)) => SocketAddr::new(ip, port).to_string(),
+        Some(Protocol::Tcp(port) | Protocol::Udp(port)) => SocketAddr::new(ip, port).to_string(),
         _ => address.to_string(),
     }
 }
@@ -558,7 +520,7 @@ impl IncomingFrames {
     }
 }
 
-/// Messages in both directions: frames of JSON behind their length in four bytes. Dropped, it is reset, and
+/// Messages in both directions: frames of JSON behind their length in four bytes. Dropped, it ends, and
 /// the other side notices.
 #[derive(Debug)]
 pub struct FrameStream(Framed<Compat<libp2p::Stream>, LengthDelimitedCodec>);
@@ -620,6 +582,16 @@ mod tests {
         }
     }
 
+    #[test]
+    fn of_an_address_that_another_node_tells_only_ip_and_port_are_kept() {
+        let kept = |text: &str| over_quic(&text.parse().unwrap()).map(|it| it.to_string());
+        assert_eq!(
+            kept("/ip4/192.0.2.1/tcp/7/dns/example.org").unwrap(),
+            "/ip4/192.0.2.1/udp/7/quic-v1"
+        );
+        assert_eq!(kept("/dns/example.org/tcp/7"), None);
+    }
+
     #[tokio::test]
     async fn a_node_that_moved_is_found_where_it_announces_itself() {
         let [asking, asked] = [1, 2].map(|last| {
@@ -654,7 +626,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn members_speak_through_a_third_one_and_nobody_else_does() {
+    async fn members_speak_through_a_third_one_until_they_find_a_direct_path() {
         let [one, two, third, stranger] = [4, 5, 6, 7].map(|last| {
             P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
         });
@@ -677,5 +649,61 @@ mod tests {
         assert_eq!(answer, Ok(2));
         assert!(one.is_relayed(&two_id) && two.is_relayed(&one_id) && !two.is_relayed(&third_id));
         assert!(stranger.ask::<u32>(&two_id, &through, "/test", &1).await.is_err());
+
+        for node in [&one, &two] {
+            node.add_observed_address(&node.addresses().await[0]);
+        }
+        one.disconnect(&two_id);
+        until(async || one.last_ending(&two_id).is_some_and(|it| it.starts_with("this node")))
+            .await;
+        let ask = async || one.ask::<u32>(&two_id, &through, "/test", &1).await.is_ok();
+        until(async || ask().await && one.observed_address(&two_id).is_some()).await;
+        // A stream that went through the relay would end with it.
+        let mut incoming = two.accept("/held").unwrap();
+        let mut held = Vec::new();
+        for _ in 0..16 {
+            let (opened, taken) = tokio::join!(one.open(&two_id, &[], "/held"), incoming.next());
+            held.push((opened.unwrap(), taken.unwrap().1));
+        }
+        drop(third);
+        until(async || {
+            one.last_ending(&third_id).is_some_and(|it| it.starts_with("the other side"))
+        })
+        .await;
+        for (near, far) in &mut held {
+            near.send(&7).await.unwrap();
+            assert_eq!(tokio::time::timeout(IDLE, far.receive()).await.unwrap(), Ok(7));
+        }
+    }
+
+    async fn until(is_so: impl AsyncFn() -> bool) {
+        let wait = async {
+            while !is_so().await {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn tcp_serves_while_the_udp_port_is_taken_and_quic_once_it_is_free() {
+        let host = IpAddr::from([127, 0, 1, 8]);
+        let take = |_| {
+            std::net::UdpSocket::bind(TcpListener::bind((host, 0)).ok()?.local_addr().ok()?).ok()
+        };
+        let taken = (0..100).find_map(take).unwrap();
+        let [asked, asking] = [(9, taken.local_addr().unwrap().port()), (8, 0)]
+            .map(|(key, port)| P2pNetwork::start(&[key; 32], host, port).unwrap());
+        let (_counting, peer_id, tcp) = (count(&asked), asked.peer_id(), asked.addresses().await);
+        asking.ask::<u32>(&peer_id, &tcp, "/test", &1).await.unwrap();
+        assert_eq!(asking.observed_address(&peer_id).as_ref(), tcp.first());
+        drop(taken);
+        until(async || {
+            asking.disconnect(&peer_id);
+            let is_answered = asking.ask::<u32>(&peer_id, &tcp, "/test", &1).await.is_ok();
+            is_answered
+                && asking.observed_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
+        })
+        .await;
     }
 }

@@ -27,6 +27,7 @@ const MS_MAX: u64 = 3_600_000;
 pub(super) fn validate(config: &Config) -> Result<(), Bad> {
     http(config)?;
     ws(config)?;
+    gossip(config)?;
     supervisor(config)?;
     inference(config)?;
     telemetry(config)?;
@@ -83,6 +84,18 @@ fn http(config: &Config) -> Result<(), Bad> {
             let reason = format!("{proxy:?} is no address or network such as \"10.0.0.0/8\"");
             return Err(bad("http.trusted_proxies", reason));
         }
+    }
+    Ok(())
+}
+
+fn gossip(config: &Config) -> Result<(), Bad> {
+    if let Some(address) =
+        config.gossip.advertise.iter().find(|it| it.ip().is_unspecified() || it.port() == 0)
+    {
+        return Err(bad(
+            "gossip.advertise",
+            format!("nobody can connect to {address}; name one such as \"203.0.113.7:7946\""),
+        ));
     }
     Ok(())
 }

@@ -10,7 +10,8 @@ With `--model GOOD.gguf --lie CHEAP.gguf` there are four, and one of them answer
 the first, until it is found out. That takes llama-server.
 
 With --routers there are three, two of them behind routers of their own that translate addresses, so that these two
-speak through the third.
+meet through the third and punch a hole. With `--routers symmetric` the routers draw a port for each destination, and the
+two must stay on the relay. With --drop, firewalls let only one of UDP and TCP in.
 
 With --consensus they found the federation and decide on patterns through cuts, deaths and an old disk.
 
@@ -33,7 +34,11 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 SWITCHES = "bizra-switches"
 MASQUERADE = """add table ip nat
 add chain ip nat out { type nat hook postrouting priority 100; }
+add chain ip nat in { type filter hook input priority 0; policy drop; }
 add rule ip nat out oifname "wan" masquerade"""
+FIREWALL = """add table inet wall
+add chain inet wall in { type filter hook input priority 0; }
+add rule inet wall in %s dport 7946 drop"""
 
 
 def run(*command, check=True):
@@ -43,29 +48,32 @@ def run(*command, check=True):
 class Machine:
     """A namespace with one network card, and a node in it."""
 
-    def __init__(self, number, switch, programs, folder, has_router=False):
+    def __init__(self, number, switch, programs, folder, router=None):
         self.name, self.number = f"bizra-{number}", number
         self.programs, self.data = programs, folder / self.name
         self.data.mkdir()
         run("ip", "netns", "add", self.name)
         port = f"port{number}"
-        self.router = f"bizra-router-{number}" if has_router else None
-        outside, card = (self.router, "wan") if has_router else (self.name, "eth0")
-        if has_router:
+        self.router = f"bizra-router-{number}" if router else None
+        outside, card = (self.router, "wan") if router else (self.name, "eth0")
+        if router:
             run("ip", "netns", "add", self.router)
             run("ip", "link", "add", "lan", "netns", self.router, "type", "veth", "peer", "name", "eth0", "netns", self.name)
         run("ip", "link", "add", card, "netns", outside, "type", "veth", "peer", "name", port, "netns", SWITCHES)
         run("ip", "-n", SWITCHES, "link", "set", port, "master", switch, "up")
         run("ip", "-n", outside, "addr", "add", f"10.77.0.{number}/24", "dev", card)
         run("ip", "-n", outside, "link", "set", card, "up")
-        if has_router:
+        if router:
             run("ip", "-n", self.router, "addr", "add", f"192.168.{number}.1/24", "dev", "lan")
             run("ip", "-n", self.router, "link", "set", "lan", "up")
             run("ip", "-n", self.name, "addr", "add", f"192.168.{number}.2/24", "dev", "eth0")
             run("ip", "-n", self.name, "link", "set", "eth0", "up")
             run("ip", "-n", self.name, "route", "add", "default", "via", f"192.168.{number}.1")
             run("ip", "netns", "exec", self.router, "sysctl", "-w", "net.ipv4.ip_forward=1")
-            run("ip", "netns", "exec", self.router, "nft", MASQUERADE)
+            run("ip", "netns", "exec", self.router, "nft", MASQUERADE + (" fully-random" if router == "symmetric" else ""))
+            # As on the internet: packets take their time, and those for private addresses vanish.
+            run("ip", "-n", self.router, "route", "add", "default", "via", "10.77.0.1")
+            run("tc", "-n", self.router, "qdisc", "add", "dev", "wan", "root", "netem", "delay", "10ms", check=False)
         run("ip", "-n", self.name, "link", "set", "lo", "up")
         self.process = None
 
@@ -221,7 +229,8 @@ def decide(machines, folder):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--nodes", type=int, default=7)
-    parser.add_argument("--routers", action="store_true")
+    parser.add_argument("--routers", nargs="?", const="home", choices=["home", "symmetric"])
+    parser.add_argument("--drop", choices=["udp", "tcp"])
     parser.add_argument("--consensus", action="store_true")
     parser.add_argument("--programs", type=pathlib.Path, default=ROOT / "target/debug")
     parser.add_argument("--model", type=pathlib.Path)
@@ -243,8 +252,10 @@ def main():
         left = count // 2
         for number in range(1, count + 1):
             switch = "left" if number <= left else "right"
-            has_router = options.routers and number > 1
-            machines.append(Machine(number, switch, options.programs, folder, has_router))
+            router = options.routers if number > 1 else None
+            machines.append(Machine(number, switch, options.programs, folder, router))
+            if options.drop:
+                run("ip", "netns", "exec", machines[-1].name, "nft", FIREWALL % options.drop)
         # The last one has a model, the others have the demo.
         models = machines[-1].data / "models"
         models.mkdir()
@@ -261,6 +272,9 @@ def main():
         everybody = lambda: all(it.alive() == count - 1 for it in machines)
         until("everybody sees everybody", 30 if options.routers else 15, everybody)
 
+        addresses = [peer["address"] for it in machines for peer in it.say("peers")["peers"] if not peer["relayed"]]
+        print(f"over QUIC: {sum('quic' in it for it in addresses)} of {len(addresses)} direct paths")
+
         if options.consensus:
             decide(machines, folder)
             return
@@ -275,8 +289,14 @@ def main():
         until("a node without a model answers by that of another", 15, lambda: answers(machines[0]) == "Pool")
         if options.routers:
             until("one behind a router by that of one behind another", 15, lambda: answers(machines[1]) == "Pool")
-            peers = machines[1].say("peers")["peers"]
-            assert sorted(peer["relayed"] for peer in peers) == [False, True], peers
+            relayed = lambda: sum(peer["relayed"] for peer in machines[1].say("peers")["peers"])
+            if options.routers == "symmetric":
+                assert relayed() == 1
+                return
+            until("a hole is punched", 15, lambda: relayed() == 0)
+            machines[0].kill()
+            assert all(answers(machines[1]) == "Pool" for _ in range(20))
+            print("20 answers after the relay has died")
             return
 
         run("ip", "-n", SWITCHES, "link", "set", "cable", "down")
@@ -288,6 +308,17 @@ def main():
         victim = machines[1]
         victim.kill()
         until("a death is seen", 15, lambda: machines[0].alive() == count - 2)
+        shutil.copytree(models, victim.data / "models", dirs_exist_ok=True)
+        victim.start()
+        until("its return is seen", 60, everybody)
+
+        until("two offer the model", 30, lambda: sum(bool(it["models"]) for it in machines[0].say("peers")["peers"]) == 2)
+        with concurrent.futures.ThreadPoolExecutor(2) as threads:
+            asked = [threads.submit(answers, machines[0]) for _ in range(60)]
+            asked[10].result()
+            victim.kill()
+            until("60 answers while one of the two dies", 60, asked[-1].done)
+        assert all(it.result() == "Pool" for it in asked), [it.result() for it in asked]
         victim.start()
         until("its return is seen", 60, everybody)
 
@@ -299,14 +330,15 @@ def main():
         run("ip", "-n", victim.name, "addr", "add", "10.77.0.99/24", "dev", "eth0")
         run("ip", "-n", victim.name, "addr", "del", f"10.77.0.{victim.number}/24", "dev", "eth0")
         run("ip", "-n", victim.name, "addr", "add", "10.77.0.99/24", "dev", "eth0", check=False)
-        until("a machine with a new address is found", 60, everybody)
+        reached = lambda part: sum(
+            it["state"] == "alive" and part in it["address"] for machine in machines for it in machine.say("peers")["peers"]
+        )
+        until("a machine with a new address is found", 60, lambda: reached("/10.77.0.99/") == count - 1)
 
         for machine in machines:
             run("ip", "-n", machine.name, "addr", "flush", "dev", "eth0")
             run("ip", "-n", machine.name, "addr", "add", f"10.78.0.{machine.number}/24", "dev", "eth0")
-        # As after a new router. Otherwise they would believe each other's state of before.
-        time.sleep(2)
-        until("all machines with new addresses find each other", 90, everybody)
+        until("all machines with new addresses find each other", 90, lambda: reached("/10.78.") == count * (count - 1))
         nearby = machines[0].say("federation", "status")["nearby"]
         assert sum(bool(node["member"]) for node in nearby) == count - 1, nearby
     finally:

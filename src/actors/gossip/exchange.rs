@@ -39,9 +39,6 @@ const RECEIPT_ROUNDS: u64 = 5;
 /// How far the version of an entry may be ahead: a century, for any wrong clock. No removal could follow the last number.
 const AHEAD_MS_MAX: u64 = 100 * 365 * 86_400_000;
 
-/// Members through which this node can be reached if not directly.
-const DETOURS_MAX: usize = 2;
-
 /// After so many failures in a row a member's connections are closed, so that the next question gets a new one.
 const HUNG_AFTER: u32 = 2;
 
@@ -182,7 +179,7 @@ impl Federation {
         });
         let address =
             |card: &&MemberCard| Some((card.peer_id.clone(), card.addresses.first()?.clone()));
-        let detours: Vec<_> = direct.iter().filter_map(address).take(DETOURS_MAX).collect();
+        let detours: Vec<_> = direct.iter().filter_map(address).collect();
         if !apart.is_empty() {
             detours.iter().for_each(|(peer_id, address)| network.reserve(peer_id, address));
         }
@@ -259,6 +256,9 @@ impl Federation {
         mut state: PeerState,
         rtt: Duration,
     ) {
+        if let Some(address) = state.observed_address.take() {
+            network.add_observed_address(&address);
+        }
         if let Some(members) = state.members.take() {
             self.merge(network, members).await;
         }
@@ -475,6 +475,11 @@ impl Federation {
             agent_version: concat!("bizra-omega/", env!("CARGO_PKG_VERSION")).to_owned(),
             clock_ms: clock::now_ms(),
             models,
+            observed_address: self
+                .network
+                .borrow()
+                .as_ref()
+                .and_then(|it| it.observed_address(from)),
         })
     }
 

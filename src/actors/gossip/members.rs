@@ -15,13 +15,15 @@ use tracing::{info, warn};
 use crate::actor::Failure;
 use crate::actors::gossip::{GossipActor, NAME};
 use crate::adapters::p2p::membership::MemberView;
-use crate::adapters::p2p::{P2pError, P2pNetwork};
+use crate::adapters::p2p::{P2pError, P2pNetwork, multiaddress};
 use crate::adapters::store::KeptChain;
 use crate::clock;
 use crate::domain::bytes::{from_hex, to_hex};
 use crate::domain::digest::{Digest, domain_separated_digest};
 use crate::domain::gossip::checks::CheckRecord;
-use crate::domain::gossip::roster::{MemberCard, Roster, RosterChange, transport_key};
+use crate::domain::gossip::roster::{
+    ADDRESSES_MAX, MemberCard, Roster, RosterChange, transport_key,
+};
 use crate::domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel,
 };
@@ -340,6 +342,12 @@ impl Federation {
         self.actor.places.iter().take(1).for_each(|place| place.set_away(Vec::new()));
     }
 
+    /// Where others are told to find the node.
+    async fn addresses(&self, network: &P2pNetwork) -> Vec<String> {
+        let advertised = self.actor.config.advertise.iter().map(multiaddress);
+        advertised.chain(network.addresses().await).take(ADDRESSES_MAX).collect()
+    }
+
     /// What the node says of itself, signed by its active key and that of its transport: the card in the
     /// roster while it is true.
     pub(super) async fn own_card(
@@ -347,7 +355,7 @@ impl Federation {
         network: &P2pNetwork,
         deadline: Deadline,
     ) -> Result<MemberCard, FederationError> {
-        let (peer_id, addresses) = (network.peer_id(), network.addresses().await);
+        let (peer_id, addresses) = (network.peer_id(), self.addresses(network).await);
         let identities = self.actor.identity.list(deadline).await.map_err(unavailable)?;
         let active = identities.iter().find(|it| it.is_active);
         let active = active.ok_or_else(|| unavailable("no identity is active"))?.public_key;
@@ -609,8 +617,14 @@ impl Federation {
                 let sight = sights.get(&member.card.peer_id).unwrap_or(&unseen);
                 let checks = checks.get(&member.card.peer_id).unwrap_or(&unchecked);
                 let place_name = |place: usize| self.actor.places[place].name().to_owned();
-                let is_relayed = network.is_relayed(&member.card.peer_id);
-                Peer { is_relayed, ..sight.show(&member.card, checks, place_name) }
+                let (peer_id, mut peer) =
+                    (&member.card.peer_id, sight.show(&member.card, checks, place_name));
+                peer.is_relayed = network.is_relayed(peer_id);
+                peer.address = network.observed_address(peer_id).unwrap_or(peer.address);
+                if let Some((note, ending)) = peer.note.as_mut().zip(network.last_ending(peer_id)) {
+                    *note = format!("{note}; {ending}");
+                }
+                peer
             })
             .collect();
         self.actor.meter.set_peers(peers.len());
@@ -623,7 +637,7 @@ impl Federation {
             mode: GossipMode::Federated,
             is_connected: network.is_running(),
             peer_id: Some(own),
-            listen_addrs: network.addresses().await,
+            listen_addrs: self.addresses(&network).await,
             round: self.round.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             peers,

@@ -15,7 +15,7 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId};
 
-/// Handshakes at once.
+/// Handshakes at once over each transport. The sender of a UDP packet can be forged, which must not shut out TCP.
 const PENDING_MAX: usize = 64;
 
 /// Those of one address, or of one network of IPv6.
@@ -25,9 +25,9 @@ const PENDING_PER_ADDRESS_MAX: usize = 8;
 #[error("too many connections have not finished their handshake")]
 struct TooManyPending;
 
-/// The connections that are not through their handshake, with where they come from.
+/// The connections that are not through their handshake, with whether they are QUIC and where they come from.
 #[derive(Debug, Default)]
-pub(super) struct PendingLimit(HashMap<ConnectionId, Option<IpAddr>>);
+pub(super) struct PendingLimit(HashMap<ConnectionId, (bool, Option<IpAddr>)>);
 
 fn source(address: &Multiaddr) -> Option<IpAddr> {
     match address.iter().next()? {
@@ -47,9 +47,10 @@ impl NetworkBehaviour for PendingLimit {
         _: &Multiaddr,
         from: &Multiaddr,
     ) -> Result<(), ConnectionDenied> {
-        let from = source(from);
+        let from = (super::is_quic(from), source(from));
+        let all = self.0.values().filter(|other| other.0 == from.0).count();
         let alike = self.0.values().filter(|other| **other == from).count();
-        if self.0.len() >= PENDING_MAX || alike >= PENDING_PER_ADDRESS_MAX {
+        if all >= PENDING_MAX || alike >= PENDING_PER_ADDRESS_MAX {
             return Err(ConnectionDenied::new(TooManyPending));
         }
         self.0.insert(id, from);

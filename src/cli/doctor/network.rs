@@ -45,7 +45,9 @@ fn member(peer: &Value) -> DoctorFinding {
             Some("nothing_listens") => {
                 "start a node there. If one runs: it may have moved; it finds this one by itself"
             }
-            Some("no_answer") => "open the TCP port of the address in the firewall of that machine",
+            Some("no_answer") => {
+                "open the port of the address for UDP and TCP in the firewall of that machine"
+            }
             Some("no_route") => "connect both machines to the same network, or to the same VPN",
             Some("other_node") => {
                 "that address belongs to another machine now; start the node on the right one"
@@ -66,8 +68,7 @@ fn member(peer: &Value) -> DoctorFinding {
     }
     if peer["relayed"] == true {
         let text = format!("{name}: reached by a relay instead of a direct path, which is slower");
-        let remedy =
-            "for a direct one connect both machines to the same network, or to the same VPN";
+        let remedy = "hole punching has not got through; forward the port in one router and set gossip.advertise, or use a VPN";
         return DoctorFinding::warn("member", text, remedy.to_owned());
     }
     let own = concat!("bizra-omega/", env!("CARGO_PKG_VERSION"));

@@ -64,6 +64,7 @@ impl Known {
         };
         let answer = |members: Option<Vec<Member>>| {
             let state = PeerState {
+                observed_address: Some("/ip4/203.0.113.7/udp/7946/quic-v1".to_owned()),
                 members,
                 agent_version: "bizra-omega/0.1.0".to_owned(),
                 clock_ms: 1_800_000_000_000,

@@ -118,6 +118,9 @@ pub struct PeerState {
     pub clock_ms: i64,
     /// The models with which it answers others.
     pub models: Vec<SharedModel>,
+    /// Where it sees the asker, as a multiaddress; none through a relay.
+    #[serde(default)]
+    pub observed_address: Option<String>,
 }
 
 /// A model that a node lets others use.

@@ -1,0 +1,241 @@
+//! The task that owns the swarm.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use libp2p::core::transport::ListenerId;
+use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
+use libp2p::swarm::{
+    ConnectionClosed, ConnectionId, FromSwarm, NetworkBehaviour, NewExternalAddrCandidate,
+    SwarmEvent,
+};
+use libp2p::{Multiaddr, PeerId, Swarm, connection_limits, dcutr, relay};
+use tokio::sync::{mpsc, oneshot, watch};
+use tracing::{debug, warn};
+
+use super::paths::Paths;
+use super::pending::PendingLimit;
+use super::{P2pError, explain, is_circuit, is_quic, over_quic};
+
+/// Time between two tries of a UDP port. The network before this one keeps it for some round trips.
+const LISTEN_PAUSE: Duration = Duration::from_millis(500);
+
+/// Tries after which it must be another program that has it.
+const WARN_AFTER: u64 = 20;
+
+#[derive(NetworkBehaviour)]
+pub(super) struct Behaviour {
+    pub(super) pending: PendingLimit,
+    pub(super) limits: connection_limits::Behaviour,
+    pub(super) streams: libp2p_stream::Behaviour,
+    pub(super) relay: relay::Behaviour,
+    pub(super) relay_client: relay::client::Behaviour,
+    pub(super) hole_punching: dcutr::Behaviour,
+}
+
+/// Takes whether there is a connection, or why there is none.
+type Connected = oneshot::Sender<Result<(), P2pError>>;
+
+#[derive(Debug)]
+pub(super) enum SwarmCommand {
+    /// Connects to a peer unless there is a connection, and says when there is one.
+    Connect {
+        peer: PeerId,
+        addresses: Vec<Multiaddr>,
+        connected: Connected,
+    },
+    Disconnect(PeerId),
+    /// Has a peer pass on connections of others to this node: at its address with the mark of a circuit.
+    Reserve(PeerId, Multiaddr),
+    /// Notes an address at which a member sees this node.
+    Observed(Multiaddr),
+}
+
+struct PendingDial {
+    peer: PeerId,
+    /// A dial through a relay does not wait for a direct one, which a firewall may leave unanswered.
+    is_relayed: bool,
+    waiting: Vec<Connected>,
+}
+
+impl PendingDial {
+    fn finish(self, outcome: &Result<(), P2pError>) {
+        self.waiting.into_iter().for_each(|it| _ = it.send(outcome.clone()));
+    }
+}
+
+pub(super) struct SwarmDriver {
+    swarm: Swarm<Behaviour>,
+    listening: watch::Sender<Vec<Multiaddr>>,
+    paths: Paths,
+    /// Where to listen for QUIC, and the listener once there is one.
+    quic: Vec<(Multiaddr, Option<ListenerId>)>,
+    reserved: HashMap<PeerId, ListenerId>,
+    dials: HashMap<ConnectionId, PendingDial>,
+}
+
+impl Drop for SwarmDriver {
+    fn drop(&mut self) {
+        // Otherwise any stream that is still held would keep its QUIC connection, and the port with it.
+        for listener in self.quic.iter().filter_map(|(_, listener)| *listener) {
+            self.swarm.remove_listener(listener);
+        }
+    }
+}
+
+impl SwarmDriver {
+    /// Takes a swarm that listens on these TCP addresses, and has it listen for QUIC there too.
+    pub(super) fn new(
+        swarm: Swarm<Behaviour>,
+        tcp: &[Multiaddr],
+        listening: watch::Sender<Vec<Multiaddr>>,
+        paths: Paths,
+    ) -> Self {
+        let quic = tcp.iter().filter_map(over_quic).map(|address| (address, None)).collect();
+        let mut driver =
+            Self { swarm, listening, paths, quic, reserved: HashMap::new(), dials: HashMap::new() };
+        driver.listen_for_quic();
+        driver
+    }
+
+    fn listen_for_quic(&mut self) {
+        for (address, listener) in self.quic.iter_mut().filter(|(_, it)| it.is_none()) {
+            *listener = self.swarm.listen_on(address.clone()).ok();
+        }
+    }
+
+    /// Ends when nobody can send commands any more, or a socket fails.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<SwarmCommand>) {
+        let (mut tries, mut failures) = (tokio::time::interval(LISTEN_PAUSE), 0);
+        loop {
+            tokio::select! {
+                            command = commands.recv() => match command {
+                                Some(command) => self.handle_command(command),
+                                None => return,
+                            },
+                            event = self.swarm.select_next_some() => {
+                                if let Err(error) = self.handle_event(event) {
+                                    // The supervisor has it opened again.
+                                    return warn!(%error, "the socket to other nodes closed");
+                                }
+                            }
+                            _ = tries.tick(), if self.quic.iter().any(|(_, it)| it.is_none()) => {
+                self.listen_for_quic();
+                failures += 1;
+                if failures == WARN_AFTER && let Some((address, None)) = self.quic.first() {
+                    warn!(%address, "the UDP port is taken; until it is free members come by TCP, and no hole is punched");
+                }
+            } }
+        }
+    }
+
+    fn handle_command(&mut self, command: SwarmCommand) {
+        match command {
+            SwarmCommand::Connect { peer, addresses, connected } => {
+                self.connect(peer, &addresses, connected)
+            }
+            SwarmCommand::Disconnect(peer) => _ = self.swarm.disconnect_peer_id(peer),
+            SwarmCommand::Reserve(relay, address) => {
+                if !self.reserved.contains_key(&relay)
+                    && self.swarm.is_connected(&relay)
+                    && let Ok(listener) = self.swarm.listen_on(address)
+                {
+                    self.reserved.insert(relay, listener);
+                }
+            }
+            SwarmCommand::Observed(ref addr) => {
+                let seen = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
+                self.swarm.behaviour_mut().hole_punching.on_swarm_event(seen);
+            }
+        }
+    }
+
+    fn connect(&mut self, peer: PeerId, addresses: &[Multiaddr], connected: Connected) {
+        if self.swarm.is_connected(&peer) {
+            let _ = connected.send(Ok(()));
+            return;
+        }
+        let is_relayed = addresses.iter().any(is_circuit);
+        if let Some(dial) =
+            self.dials.values_mut().find(|it| (it.peer, it.is_relayed) == (peer, is_relayed))
+        {
+            return dial.waiting.push(connected);
+        }
+        let both = addresses.iter().filter_map(over_quic).chain(addresses.iter().cloned());
+        let options = DialOpts::peer_id(peer)
+            .addresses(both.collect())
+            .condition(PeerCondition::Always)
+            .build();
+        let (id, dial) =
+            (options.connection_id(), PendingDial { peer, is_relayed, waiting: vec![connected] });
+        match self.swarm.dial(options) {
+            Ok(()) => _ = self.dials.insert(id, dial),
+            Err(error) => dial.finish(&Err(explain(&error))),
+        }
+    }
+
+    fn handle_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> std::io::Result<()> {
+        match event {
+            SwarmEvent::NewListenAddr { address, .. }
+                if !is_circuit(&address) && !is_quic(&address) =>
+            {
+                // A relay tells its own addresses to those who reserve.
+                self.swarm.add_external_address(address.clone());
+                self.listening.send_modify(|all| all.push(address));
+            }
+            SwarmEvent::ExpiredListenAddr { address, .. } => {
+                self.listening.send_modify(|all| all.retain(|known| *known != address));
+            }
+            SwarmEvent::ListenerClosed { listener_id, reason, .. } => {
+                let reservations = self.reserved.extract_if(|_, it| *it == listener_id).count();
+                return if reservations == 0 { reason } else { Ok(()) };
+            }
+            SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
+                self.paths.opened(connection_id, peer_id, endpoint);
+                self.prefer_direct(peer_id);
+                self.dials
+                    .extract_if(|_, it| it.peer == peer_id)
+                    .for_each(|(_, dial)| dial.finish(&Ok(())));
+            }
+            SwarmEvent::ConnectionClosed { peer_id, connection_id, endpoint, cause, .. } => {
+                self.paths.closed(connection_id, peer_id, cause.as_ref());
+                if !endpoint.is_relayed() && self.paths.is_relayed(peer_id) {
+                    // What is left takes no new streams. The next connection punches a new hole.
+                    let _ = self.swarm.disconnect_peer_id(peer_id);
+                }
+            }
+            SwarmEvent::OutgoingConnectionError { connection_id, error, .. } => {
+                if let Some(dial) = self.dials.remove(&connection_id) {
+                    debug!(peer = %dial.peer, %error, "no connection");
+                    dial.finish(&Err(explain(&error)));
+                }
+            }
+            SwarmEvent::Behaviour(BehaviourEvent::HolePunching(outcome)) => {
+                debug!(?outcome, "hole punching ended")
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Keeps new streams off the relay once there is a direct connection. libp2p-stream draws a connection for each
+    /// stream, so it is told that the relayed ones have closed. Really closing them would cut off their answers.
+    fn prefer_direct(&mut self, peer_id: PeerId) {
+        if self.paths.is_relayed(peer_id) {
+            return;
+        }
+        for (connection_id, endpoint) in
+            self.paths.of(peer_id).iter().filter(|(_, it)| it.is_relayed())
+        {
+            let closed = ConnectionClosed {
+                peer_id,
+                connection_id: *connection_id,
+                endpoint,
+                cause: None,
+                remaining_established: 1,
+            };
+            self.swarm.behaviour_mut().streams.on_swarm_event(FromSwarm::ConnectionClosed(closed));
+        }
+    }
+}
