@@ -98,7 +98,7 @@ pub trait Actor: Send + Sync + Sized + 'static {
     }
 }
 
-/// Processes that an actor keeps, and that outlive its incarnations. Its supervisor shows and kills them without
+/// Engines or agents that an actor keeps, and that outlive its incarnations. Its supervisor shows and kills them without
 /// asking the actor, which may hang.
 pub trait ChildProcesses: Send + Sync {
     /// How each stands.

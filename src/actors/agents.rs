@@ -3,9 +3,9 @@
 //! Each piece of work is a task that ends with the incarnation. The next one finds in the journal what is left
 //! to do, so every agent resumes from its checkpoint.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::fmt::Display;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bizra_agents::agent::{Agent, AgentError, Ending, Event, Letter};
@@ -20,7 +20,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info};
 
-use crate::actor::{Actor, Failure, MessageContext, joined};
+use crate::actor::{Actor, ChildProcesses, Failure, MessageContext, joined};
 use crate::adapters::mcp::McpServer;
 use crate::adapters::p2p::membership::Membership;
 use crate::adapters::store::Store;
@@ -43,11 +43,13 @@ use crate::messages::pattern_memory::PatternMemoryMsg;
 use guests::Guests;
 use host::NodeHost;
 use journal::Journal;
+use tree::AgentTree;
 
 mod guests;
 mod host;
 mod journal;
 mod tools;
+mod tree;
 mod trip;
 
 /// The actor's name.
@@ -88,6 +90,9 @@ struct PlaceService {
     node: AgentServices,
     journal: Arc<Journal>,
     guests: Guests,
+    tree: Arc<AgentTree>,
+    /// The latest kills by other members: their peer ids, and the ids of the agents.
+    kills: Mutex<VecDeque<(String, String)>>,
     turns: Semaphore,
     /// Visitors get half of the turns at most, so that they cannot shut out the owner.
     visitor_turns: Semaphore,
@@ -106,6 +111,8 @@ impl AgentsActor {
         Self(Arc::new(PlaceService {
             journal: Arc::new(Journal::new(&config, Arc::clone(store))),
             guests: Guests::default(),
+            tree: Arc::default(),
+            kills: Mutex::default(),
             turns: Semaphore::new(config.parallel),
             visitor_turns: Semaphore::new(config.parallel.div_ceil(2)),
             web: WebClient::default(),
@@ -151,7 +158,14 @@ impl Actor for AgentsActor {
                 }
                 AgentsMsg::Kill { agent, reply } => {
                     let killed = place.journal.write(None, |it| it.kill(&agent, now_ms())).await;
-                    reply.send(killed.and(place.find(&agent).await));
+                    let killed = killed.and(place.find(&agent).await);
+                    if let Ok(record) = &killed
+                        && record.home.is_none()
+                        && record.agent.hop > 0
+                    {
+                        place.kill_abroad(record.id()).await;
+                    }
+                    reply.send(killed);
                 }
                 AgentsMsg::Tools { owners, reply } => {
                     answer(reply, place.tools(owners.as_deref())).await
@@ -163,6 +177,10 @@ impl Actor for AgentsActor {
             }
         });
         Ok(())
+    }
+
+    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
+        Some(self.0.tree.clone())
     }
 
     async fn check(&self, task: &mut Self::State) -> Result<(), Failure> {
@@ -274,6 +292,7 @@ impl PlaceService {
                 () = self.journal.changed() => {}
             }
             let look = |place: &Place| {
+                self.tree.update(place);
                 running.retain(|id, (version, task)| {
                     let is_current = place.find(id).is_ok_and(|record| record.version == *version);
                     if !is_current {
@@ -335,6 +354,7 @@ impl PlaceService {
             {
                 Ok(code) => {
                     let grant = self.journal.read(|place| place.grant(record)).await;
+                    let id = record.id();
                     let (record, event, limit) =
                         (Arc::clone(record), event.clone(), self.turn_limit());
                     let host =
@@ -342,7 +362,13 @@ impl PlaceService {
                     let turn = async move {
                         code.run(&record.agent, grant, &event, host, now_ms(), limit).await
                     };
-                    self.guests.run(ActorName::from(NAME).calling(Box::pin(turn))).await?
+                    let turn = self.guests.run(ActorName::from(NAME).calling(Box::pin(turn)));
+                    let turn = self.tree.supervise(id, turn, |it| {
+                        it.as_ref().ok()?.1.as_ref().err().map(ToString::to_string)
+                    });
+                    // The journal still has the event, so the scheduler runs the turn again.
+                    let Some(outcome) = turn.await else { return Ok(()) };
+                    outcome?
                 }
                 Err(AgentError::Invalid(reason)) => {
                     (Effects::none(&record.agent), Err(TurnError::Failed(reason)))

@@ -87,7 +87,7 @@ pub(super) struct ActorNode {
     children: Vec<ActorNode>,
     /// The actors that wait for its answer at this moment, and with how many calls each.
     callers: BTreeMap<String, usize>,
-    /// The engines that it keeps, each named `ACTOR:MODEL`. One that has ended is `stopped` until the next request
+    /// Its engines or agents, each named `ACTOR:NAME`. An engine that has ended is `stopped` until the next request
     /// for its model.
     #[schema(no_recursion)]
     processes: Vec<ActorNode>,

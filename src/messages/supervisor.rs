@@ -97,7 +97,7 @@ pub struct ActorInfo {
     pub children: Vec<ActorInfo>,
     /// The actors that wait for its answer, and with how many calls each.
     pub callers: BTreeMap<ActorName, usize>,
-    /// The processes that it keeps, each named `ACTOR:NAME`. Their state is no part of the node's health.
+    /// The engines or agents that it keeps, each named `ACTOR:NAME`. Their state is no part of the node's health.
     pub processes: Vec<ActorInfo>,
     /// The system's number, if this is such a process and runs.
     pub pid: Option<u32>,
@@ -121,7 +121,9 @@ pub enum InjectFaultError {
     #[error("the root supervisor cannot be frozen: nobody above it would notice")]
     Unnoticed,
     /// A process fails only by its end.
-    #[error("an engine can only be killed; to freeze it, send SIGSTOP to its process")]
+    #[error(
+        "engines and agents can only be killed; to freeze an engine, send SIGSTOP to its process"
+    )]
     OnlyKilled,
 }
 

@@ -180,7 +180,7 @@ fn kill_process(
     let Some(kept) = processes(child, state) else { return Err(InjectFaultError::Unknown(name)) };
     match kept.list().into_iter().find(|process| process.name.as_str() == name) {
         None => Err(InjectFaultError::Unknown(name)),
-        Some(ActorInfo { pid: None, name, state, .. }) => {
+        Some(ActorInfo { name, state, .. }) if state != ActorState::Running => {
             Err(InjectFaultError::NotRunning { name, state })
         }
         Some(_) if fault == Fault::Freeze => Err(InjectFaultError::OnlyKilled),

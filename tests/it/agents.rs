@@ -207,3 +207,48 @@ async fn the_command_line_goes_from_a_template_to_a_result() {
     assert_eq!(bizra(&["kill", "python"]).await.0, 0);
     assert_eq!(bizra(&["logs", id.trim()]).await.1, "started\nended: it was killed\n");
 }
+
+/// Waits until the tree has a row whose name begins so, with this value in a field.
+async fn row(at: &Client, name: &str, field: &str, value: impl Into<Value>) -> Value {
+    let (value, mut rows) = (value.into(), Vec::new());
+    for _ in 0..3000 {
+        let (_, tree) = at.get("/actors").await;
+        let place = tree["actors"].as_array().unwrap().iter().find(|it| it["name"] == "agents");
+        rows.clone_from(place.unwrap()["processes"].as_array().unwrap());
+        if let Some(row) = rows
+            .iter()
+            .find(|it| it["name"].as_str().unwrap().starts_with(name) && it[field] == value)
+        {
+            return row.clone();
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    panic!("{name} never had {field} {value}: {rows:#?}");
+}
+
+/// An agent `web` whose order `c` waits for this listener, and that order.
+async fn fetcher(at: &Client) -> (tokio::net::TcpListener, String) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let host = listener.local_addr().unwrap();
+    run(at, "web", "web", json!({ "hosts": [host] })).await;
+    (listener, format!("chttp://{host}/"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_is_in_the_tree_and_its_sender_does_not_notice_a_fault() {
+    let at = place(|_| ()).await;
+    let (listener, order) = fetcher(&at).await;
+    send(&at, "web", "xtrap").await;
+    assert_eq!(row(&at, "agents:web", "restarts", 1).await["failures"][0]["class"], "error");
+    let fault = async {
+        let _unanswered = listener.accept().await.unwrap();
+        row(&at, "agents:web", "handling", "turn").await;
+        crash(&at, "agents:web").await;
+        axum::serve(listener, axum::Router::new().fallback(async || "the second try")).await
+    };
+    tokio::select! {
+        reply = send(&at, "web", &order) => assert_eq!(reply, "the second try"),
+        ended = fault => panic!("{ended:?}"),
+    }
+    row(&at, "agents:web", "restarts", 2).await;
+}

@@ -49,8 +49,9 @@ const PAST_MAX: usize = 256;
 /// Decided hops that are remembered for each source; each takes about 150 bytes.
 const DECISIONS_MAX: usize = 8192;
 
-/// Messages that wait for one agent, and their bytes together.
-const INBOX_MAX: usize = 64;
+/// Messages that wait for one agent.
+pub const INBOX_MAX: usize = 64;
+/// Their bytes together.
 const INBOX_BYTES_MAX: usize = 2 * TEXT_BYTES_MAX;
 
 /// Attempts at one of an agent's own events; the pause grows by a second each time.
@@ -307,6 +308,7 @@ impl Place {
     }
 
     /// The agent with this id, or the latest of this name that was started here: a visitor cannot take a name.
+    /// It goes by `NAME@` and eight digits of its id.
     ///
     /// # Errors
     /// [`AgentError::Unknown`].
@@ -314,7 +316,11 @@ impl Place {
         let named = self.records().filter(|it| it.home.is_none() && it.agent.permit.name == name);
         let latest =
             || named.max_by_key(|it| (it.agent.ending.is_none(), it.agent.permit.issued_ms));
-        self.records.get(name).or_else(latest).ok_or(AgentError::Unknown)
+        let visitor = || {
+            let (name, id) = name.split_once('@').filter(|(_, id)| id.len() >= 8)?;
+            self.present().find(|it| it.agent.permit.name == name && it.id().starts_with(id))
+        };
+        self.records.get(name).or_else(latest).or_else(visitor).ok_or(AgentError::Unknown)
     }
 
     /// What an agent may do here.
@@ -531,7 +537,7 @@ impl Place {
                     return Err(AgentError::Conflict(format!("it left for {to}; kill it there")));
                 }
                 format!(
-                    "it was given up; it left for {to}, and may run on until it is killed there or its permit ends"
+                    "it was given up after it left for {to}; a member that cannot be reached runs it until its permit ends or it is killed again"
                 )
             }
         };

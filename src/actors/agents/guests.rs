@@ -2,6 +2,7 @@
 //! gets only the time that the rest of the node leaves.
 
 use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -75,6 +76,19 @@ impl Guests {
         &self,
         turn: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, AgentError> {
+        let mut turn = Box::pin(turn);
+        let turn = async move {
+            run_when_idle();
+            // An engine's threads yield while they wait for each other, and a guest would keep the core for a whole time slice.
+            poll_fn(|context| {
+                let polled = turn.as_mut().poll(context);
+                if polled.is_pending() {
+                    std::thread::yield_now();
+                }
+                polled
+            })
+            .await
+        };
         Ok(joined(AbortOnDropHandle::new(self.runtime().await?.spawn(turn)).await).await)
     }
 
@@ -99,6 +113,21 @@ impl Guests {
         compiled
             .await
             .map_err(|_| AgentError::Invalid("the compiler failed on this code".into()))?
+    }
+}
+
+/// Gives this thread the policy `SCHED_IDLE` (sched(7)). With a low priority alone its core counts as busy, and the
+/// threads of an engine are woken on one core together.
+fn run_when_idle() {
+    #[cfg(target_os = "linux")]
+    {
+        use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
+        let idle = ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle);
+        let _ = thread_priority::set_thread_priority_and_policy(
+            thread_priority::thread_native_id(),
+            ThreadPriority::Min,
+            idle,
+        );
     }
 }
 

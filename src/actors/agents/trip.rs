@@ -1,18 +1,19 @@
 //! Both ends of a trip, over one stream between two members. [`bizra_agents::place`] explains the steps.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::{Agent, AgentError};
 use bizra_agents::permit::{Permit, is_signed};
-use bizra_agents::place::{AgentRecord, HOME, Place, Ticket};
+use bizra_agents::place::{AgentRecord, Changes, HOME, Place, Ticket};
 use bizra_agents::sandbox::{CODE_BYTES_MAX, Code, code_digest};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{CALL_WAIT, NAME, PlaceService, TICK, now_ms, unavailable};
 use crate::actor::joined;
@@ -28,6 +29,12 @@ const PIECE_BYTES: usize = 1 << 20;
 /// Arrivals that are worked on at once; the sources of further ones try again.
 const ARRIVALS_MAX: usize = 8;
 
+/// How long a kill waits for members that are silent.
+const KILL_WAIT: Duration = Duration::from_secs(3);
+
+/// Kills by other members that are remembered.
+const KILLS_MAX: usize = 256;
+
 /// What the source says.
 #[derive(Debug, Serialize, Deserialize)]
 enum TripRequest {
@@ -37,6 +44,8 @@ enum TripRequest {
     Commit,
     /// What became of this hop.
     Ask(Box<Permit>, u32),
+    /// Ends the visitor with this id, if its home says so.
+    Kill(String),
 }
 
 /// What the destination says.
@@ -47,6 +56,8 @@ enum TripAnswer {
     Refused(String),
     /// With the signature of the receipt, if it took the agent.
     Decided(Option<String>),
+    /// No such visitor of the source runs here any more.
+    Gone,
 }
 
 fn out_of_order() -> AgentError {
@@ -92,14 +103,24 @@ impl PlaceService {
         }
     }
 
-    /// Whether this is a visitor whose home has left the federation.
+    /// Remembers a kill, since the agent may be on its way here.
+    fn note_kill(&self, home: &str, id: &str) {
+        let mut kills = self.kills.lock().unwrap_or_else(PoisonError::into_inner);
+        kills.push_front((home.to_owned(), format!("{id:.64}")));
+        kills.truncate(KILLS_MAX);
+    }
+
+    /// Whether this is a visitor whose home has killed it or has left the federation.
     pub(super) fn is_orphan(&self, record: &AgentRecord) -> bool {
-        let view = self.node.membership.borrow();
-        record
-            .home
-            .as_ref()
-            .zip(view.as_ref())
-            .is_some_and(|(home, view)| view.roster.member(home).is_none())
+        let Some(home) = &record.home else { return false };
+        let kills = self.kills.lock().unwrap_or_else(PoisonError::into_inner);
+        kills.iter().any(|(by, id)| by == home && id == record.id())
+            || self
+                .node
+                .membership
+                .borrow()
+                .as_ref()
+                .is_some_and(|view| view.roster.member(home).is_none())
     }
 
     async fn ask(
@@ -113,6 +134,30 @@ impl PlaceService {
             .await
             .unwrap_or(Err(P2pError::Ended))
             .map_err(unavailable)
+    }
+
+    /// Tells every member to end an agent of this node: it may have moved on from where it was sent.
+    pub(super) async fn kill_abroad(&self, id: &str) {
+        let Ok(own) = self.network().map(|it| it.peer_id()) else { return };
+        let roster =
+            self.node.membership.borrow().as_ref().map(|it| it.roster.clone()).unwrap_or_default();
+        let mut told = Vec::new();
+        for member in roster.members().filter(|it| it.card.peer_id != own) {
+            told.push(async {
+                let answer =
+                    timeout(KILL_WAIT, self.ask(&member.card, TripRequest::Kill(id.to_owned())))
+                        .await;
+                if !matches!(answer, Ok(Ok((TripAnswer::Gone, _)))) {
+                    warn!(
+                        actor = NAME,
+                        agent = id,
+                        member = member.card.name,
+                        "a member has not confirmed a kill; repeat it when the member is back"
+                    );
+                }
+            });
+        }
+        join_all(told).await;
     }
 
     fn trip_limit(&self) -> Duration {
@@ -264,6 +309,17 @@ impl PlaceService {
         let answer = match frames.receive_question().await.map_err(unavailable)? {
             TripRequest::Ask(permit, hop) => {
                 self.decide(source, &permit, hop, None, |_| None).await?
+            }
+            TripRequest::Kill(id) => {
+                self.note_kill(&source.peer_id, &id);
+                let kill = |place: &Place| match place.find(&id) {
+                    Ok(it) if it.home.as_ref() == Some(&source.peer_id) && !it.is_past() => {
+                        place.kill(&id, now_ms())
+                    }
+                    _ => Ok(Changes::default()),
+                };
+                self.journal.write(None, kill).await?;
+                TripAnswer::Gone
             }
             TripRequest::Offer(agent) => {
                 let issuer = self

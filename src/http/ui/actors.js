@@ -39,7 +39,9 @@ function Details({ actor, isEngine, waitsFor }) {
       ["Last failures", failures.length ? failures : "none"],
     ]} />
     ${actor.handled.length > 0 && html`<${Handled} kinds=${actor.handled} />`}
-    <p class="quiet">${isEngine
+    <p class="quiet">${actor.name.startsWith("agents:")
+      ? "This agent runs in a sandbox. When it fails, it resumes from its checkpoint."
+      : isEngine
       ? "This process runs a model. The next request starts it again; answers of which nobody has seen text are made anew."
       : actor.critical
       ? "The node needs this actor. It is started again at once; only if it fails many times in a short while, the node ends."

@@ -18,9 +18,12 @@ fn calls(name: &str, arguments: &str) -> Script {
 async fn the_node_runs_and_seals_the_calls_of_a_model() {
     let model = Double::new(&["caller"]);
     let server = json!({ "name": "double", "url": model.serve().await, "api_key": "sk-right" });
-    let at =
-        place(|config| config.inference.openai = vec![serde_json::from_value(server).unwrap()])
-            .await;
+    let at = place(|config| {
+        config.inference.openai = vec![serde_json::from_value(server).unwrap()];
+        let mark = config.node.data_dir.join("started").display().to_string();
+        config.agents.mcp = [("unnamed".into(), vec!["touch".into(), mark])].into();
+    })
+    .await;
     run(&at, "parrot", "storage", json!({})).await;
     run(&at, "other", "storage", json!({})).await;
     let question = |tool: &str, stream: bool| {
@@ -63,6 +66,11 @@ async fn the_node_runs_and_seals_the_calls_of_a_model() {
     model.script(calls("bizra__other__echo", "{}"));
     assert_eq!(chat(ECHO, false).await.0, "", "a tool that the request does not name is not run");
     assert!(chat("bizra__nobody__echo", false).await.1.contains("no such tool"));
+
+    assert!(
+        !at.dir.path().join("started").exists(),
+        "a server that no request names is not started"
+    );
 
     let key = post(&at, "/keys/ann", json!({})).await["secret"].take();
     let holder = Client::with_token(at.node.address(), key.as_str().unwrap());

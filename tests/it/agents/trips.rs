@@ -107,3 +107,54 @@ async fn each_trip_arrives_once_while_both_ends_crash() {
     }
     assert_eq!(until(&home, &id, "").await["log"], json!(log));
 }
+
+/// Starts an agent at home and sends it there.
+async fn visit(home: &Client, there: &Client, node_id: &str, name: &str) -> String {
+    let id = run(home, name, "storage", json!({ "trips": 1, "fuel": 1_u64 << 52 })).await;
+    send(home, &id, &format!("g{node_id}")).await;
+    until(there, &id, "\"here\"").await;
+    send(there, &id, "k").await;
+    id
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_visitor_ends_when_its_home_kills_it_or_leaves() {
+    let (home, there) = tokio::join!(place(|_| ()), place(|config| config.agents.visitors_max = 2));
+    let node_id = join(&home, &there).await;
+    let (one, two) =
+        (visit(&home, &there, &node_id, "one").await, visit(&home, &there, &node_id, "two").await);
+    post(&home, "/agents/one/kill", json!({})).await;
+    until(&there, &one, "it was killed").await;
+    assert_eq!(send(&there, &format!("two@{two:.8}"), "{}").await, "{}");
+    post(&home, "/federation/leave", json!({})).await;
+    assert!(send(&there, &two, "{}").await.contains("ended"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn visitors_that_loop_leave_turns_for_the_owner() {
+    let (home, there) = tokio::join!(
+        place(|_| ()),
+        place(|config| {
+            (config.agents.visitors_max, config.agents.parallel, config.agents.visitors.fuel) =
+                (2, 2, 1 << 52);
+        })
+    );
+    let node_id = join(&home, &there).await;
+    let (one, two) =
+        (visit(&home, &there, &node_id, "one").await, visit(&home, &there, &node_id, "two").await);
+    let own = async {
+        for name in ["agents:one@", "agents:two@"] {
+            row(&there, name, "queue_depth", 1).await;
+        }
+        run(&there, "own", "storage", json!({})).await;
+        send(&there, "own", "{}").await
+    };
+    tokio::select! {
+        reply = own => assert_eq!(reply, "{}"),
+        ended = send(&there, &one, "l") => panic!("{ended}"),
+        ended = send(&there, &two, "l") => panic!("{ended}"),
+    }
+    for name in ["one", "two"] {
+        post(&home, &format!("/agents/{name}/kill"), json!({})).await;
+    }
+}

@@ -16,7 +16,7 @@ const AGENTS: &str = "/bizra/agents/1";
 async fn host() -> (Machine, Invitation) {
     let (dir, host) = (tempfile::tempdir().unwrap(), IpAddr::from([127, 0, 0, 1]));
     let mut config = config(dir.path(), host);
-    config.agents.visitors_max = 1;
+    config.agents.visitors_max = 2;
     let node = node::start(config).await.unwrap();
     let machine = Machine { client: Client::new(node.address(), dir.path()), node, dir, host };
     let invitation = Invitation::from_line(&machine.invite(1).await).unwrap();
@@ -108,4 +108,34 @@ async fn a_destination_takes_the_permitted_code_of_a_member_once() {
     }
     assert!(open(&member, offer(3)).await.unwrap().0.to_string().contains("second copy"));
     until(&there.client, &permit.agent, "arrived").await;
+
+    // A kill that overtakes its agent.
+    let mut other = Permit { agent: "b".repeat(32), ..permit.clone() };
+    other.signature =
+        member.key.sign(KeyUse::Agent, &other.statement().unwrap()).signature.to_hex();
+    open(&member, json!({ "Kill": other.agent })).await.unwrap();
+    let offer = json!({ "Offer": Agent { hop: 1, ..Agent::new(other.clone(), "k".into()) } });
+    say(&mut open(&member, offer).await.unwrap().1, json!("Commit")).await;
+    until(&there.client, &other.agent, "it was killed").await;
+}
+
+#[tokio::test]
+async fn a_member_kills_no_agent_but_its_own() {
+    let ((there, invitation), home) = tokio::join!(host(), machine(42, false));
+    let member = member(&invitation).await;
+    let node_id = there.client.get("/federation/status").await.1["node_id"].take();
+    home.join(&there.invite(1).await).await;
+    let own = run(&there.client, "one", "storage", json!({})).await;
+    let visitor = run(&home.client, "two", "storage", json!({ "trips": 1 })).await;
+    send(&home.client, "two", &format!("g{}", node_id.as_str().unwrap())).await;
+    until(&there.client, &visitor, "\"here\"").await;
+    for name in ["one", &own, &visitor] {
+        let kill = json!({ "Kill": name });
+        member
+            .network
+            .ask::<Value>(&invitation.peer_id, &invitation.addresses, AGENTS, &kill)
+            .await
+            .unwrap();
+        assert_eq!(send(&there.client, name, "{}").await, "{}");
+    }
 }

@@ -1,0 +1,127 @@
+//! Agents as rows of the supervision tree.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bizra_agents::place::{AgentRecord, INBOX_MAX, Place};
+use tokio_util::sync::CancellationToken;
+
+use super::{NAME, now_ms};
+use crate::actor::ChildProcesses;
+use crate::messages::addr::ActorName;
+use crate::messages::supervisor::{
+    ActorFailure, ActorInfo, ActorState, FAILURES_MAX, HandledMessages,
+};
+
+/// The agents that are here, by id. The supervisor reads it without waiting for the journal and its disk.
+#[derive(Debug, Default)]
+pub(super) struct AgentTree(Mutex<BTreeMap<String, AgentRow>>);
+
+#[derive(Debug)]
+struct AgentRow {
+    name: ActorName,
+    since: Instant,
+    restarts: u64,
+    waiting: usize,
+    turns: HandledMessages,
+    failures: Vec<ActorFailure>,
+    /// Of the last turn; cancelled once that is over.
+    turn: Option<CancellationToken>,
+}
+
+impl AgentRow {
+    fn new(record: &AgentRecord) -> Self {
+        // A visitor cannot take the name of an agent of this node.
+        let suffix =
+            record.home.as_ref().map(|_| format!("@{:.8}", record.id())).unwrap_or_default();
+        Self {
+            name: format!("{NAME}:{}{suffix}", record.agent.permit.name).as_str().into(),
+            since: Instant::now(),
+            restarts: 0,
+            waiting: 0,
+            turns: HandledMessages { kind: "turn", count: 0, time: Duration::ZERO },
+            failures: Vec::new(),
+            turn: None,
+        }
+    }
+
+    fn fail(&mut self, class: &'static str, text: String) {
+        (self.restarts, self.since) = (self.restarts + 1, Instant::now());
+        (self.turns.count, self.turns.time) = (0, Duration::ZERO);
+        self.failures.insert(0, ActorFailure { class, text, at_ms: now_ms() });
+        self.failures.truncate(FAILURES_MAX);
+    }
+}
+
+impl AgentTree {
+    fn rows(&self) -> MutexGuard<'_, BTreeMap<String, AgentRow>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn update(&self, place: &Place) {
+        let mut rows = self.rows();
+        rows.retain(|id, _| place.find(id).is_ok_and(|it| it.is_active()));
+        for record in place.records().filter(|it| it.is_active()) {
+            rows.entry(record.id().to_owned()).or_insert_with(|| AgentRow::new(record)).waiting =
+                record.agent.inbox.len();
+        }
+    }
+
+    /// Runs a turn and counts it; `None` if a fault was injected into it. `failure` tells why it failed, if it did.
+    pub(super) async fn supervise<T>(
+        &self,
+        id: &str,
+        turn: impl Future<Output = T>,
+        failure: impl FnOnce(&T) -> Option<String>,
+    ) -> Option<T> {
+        let (began, token) = (Instant::now(), CancellationToken::new());
+        if let Some(row) = self.rows().get_mut(id) {
+            row.turn = Some(token.clone());
+        }
+        let _over = token.drop_guard_ref();
+        let outcome = token.run_until_cancelled(turn).await?;
+        if let Some(row) = self.rows().get_mut(id) {
+            (row.turns.count, row.turns.time) =
+                (row.turns.count + 1, row.turns.time + began.elapsed());
+            if let Some(text) = failure(&outcome) {
+                row.fail("error", text);
+            }
+        }
+        Some(outcome)
+    }
+}
+
+impl ChildProcesses for AgentTree {
+    fn list(&self) -> Vec<ActorInfo> {
+        let describe = |row: &AgentRow| ActorInfo {
+            name: row.name.clone(),
+            state: ActorState::Running,
+            incarnation: row.restarts + 1,
+            uptime: Some(row.since.elapsed()),
+            restarts: row.restarts,
+            waiting: row.waiting,
+            waiting_max: INBOX_MAX,
+            handling: row.turn.as_ref().filter(|it| !it.is_cancelled()).map(|_| row.turns.kind),
+            handled: vec![row.turns.clone()],
+            is_critical: false,
+            failures: row.failures.clone(),
+            children: Vec::new(),
+            callers: BTreeMap::new(),
+            processes: Vec::new(),
+            pid: None,
+        };
+        let mut all: Vec<_> = self.rows().values().map(describe).collect();
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
+    }
+
+    fn kill(&self, name: Option<&str>) {
+        for row in
+            self.rows().values_mut().filter(|row| name.is_none_or(|it| it == row.name.as_str()))
+        {
+            row.turn.iter().for_each(CancellationToken::cancel);
+            row.fail("kill", "a fault was injected; it resumes from its checkpoint".to_owned());
+        }
+    }
+}
