@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use bizra_omega::adapters::edge::llama_server::{LlamaServer, LlamaServerSettings, on_path};
 use bizra_omega::adapters::edge::process::answer_text;
+use bizra_omega::adapters::models::tuning::rewrite_prompt;
 use bizra_omega::config::{Config, Engine, Speculation};
 use bizra_omega::domain::inference::conversation::Form;
 use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
@@ -81,18 +82,7 @@ fn completion(prompt: String, tokens: i64) -> RawRequest {
 
 /// A file is written again with one change, for which the node's engine speculates; then the conversation goes on.
 async fn agent(direct: &Way, node: &Way) -> Result<(), Failure> {
-    let verbs = ["count", "sort", "load", "check", "merge"].iter().cycle();
-    let nouns = [
-        "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
-    ];
-    let names = verbs.zip(nouns.iter().cycle()).take(FUNCTIONS).enumerate();
-    let function = |(at, (verb, noun))| {
-        format!(
-            "def {verb}_{noun}(store):\n    {noun} = store.{verb}({at})\n    return {noun}[:LIMIT]\n\n"
-        )
-    };
-    let file: String = names.map(function).collect();
-    let prompt = format!("# Before\nLIMIT = 10\n\n{file}# After\nLIMIT = 20\n\ndef count_rows");
+    let prompt = rewrite_prompt(0..FUNCTIONS);
     let rewrite = || RawRequest { stop: vec!["# ".to_owned()], ..completion(prompt.clone(), 1500) };
     let ((theirs, slow), (ours, fast)) = (direct.ask(rewrite()).await?, node.ask(rewrite()).await?);
     let (lines, same) = (ours.lines().count(), if ours == theirs { "the same" } else { "another" });

@@ -20,6 +20,7 @@ mod index;
 pub mod inspect;
 mod packages;
 mod part;
+pub mod tuning;
 mod verify;
 
 use std::collections::BTreeSet;

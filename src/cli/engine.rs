@@ -7,19 +7,26 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::adapters::models::engine::{ListedEngine, install, list};
+use crate::adapters::models::tuning::tune;
 use crate::cli::client::{CliError, NodeTarget};
 use crate::cli::commands::Say;
 use crate::cli::fetch::show_while;
 use crate::cli::show::{self, table};
 use crate::cli::target::running;
+use crate::config::Config;
 use crate::domain::model_store::{PullProgress, PullStage};
 
-#[derive(Clone, Copy, Debug, Subcommand)]
+#[derive(Clone, Debug, Subcommand)]
 pub(super) enum EngineCommand {
     /// List the engines of this machine, their builds, and which one a node uses
     List,
     /// Bring llama.cpp to this machine, which runs every GGUF model, several times as fast; needs Python 3.10
     Install,
+    /// Measure whether guessing ahead makes a model rewrite files faster on this machine, and use it if so
+    Tune {
+        /// The model, as bizra models prints it [default: the one that answers by default]
+        model: Option<String>,
+    },
 }
 
 /// Carries out a command; needs no node.
@@ -34,6 +41,7 @@ pub(super) async fn run(
             let engines: Vec<Value> = list(&config).iter().map(to_json).collect();
             say.answer(&json!({ "engines": engines }), listed)
         }
+        EngineCommand::Tune { model } => run_tune(model.as_deref(), &config, say).await,
         EngineCommand::Install => {
             let (news, latest) = watch::channel(PullProgress::of(PullStage::Waiting, 0, 0));
             let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
@@ -45,6 +53,21 @@ pub(super) async fn run(
             say.answer(&to_json(&engine), show::fields)
         }
     }
+}
+
+async fn run_tune(name: Option<&str>, config: &Config, say: &mut Say<'_>) -> Result<u8, CliError> {
+    let mut tell = |line: &str| {
+        if !say.is_json {
+            let _ = writeln!(say.errors, "{line}");
+        }
+    };
+    tell(
+        "The model rewrites three files with and without guessing. Leave the machine alone meanwhile.",
+    );
+    let tuned = tune(config, name, |ratio| tell(&format!("  {ratio:.2} times as fast"))).await;
+    let tuned = tuned.map_err(|error| CliError::Usage(error.to_string()))?;
+    tell("A node follows this from its next start, if inference.edge.speculation is auto.");
+    say.answer(&json!(tuned), show::fields)
 }
 
 fn to_json(engine: &ListedEngine) -> Value {

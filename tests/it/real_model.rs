@@ -10,6 +10,9 @@ use std::process::{Child, Command, Stdio};
 use crate::engines::{engines, send};
 use crate::live::{self, SECOND, config};
 use crate::python;
+use bizra_omega::adapters::edge::catalogue::LocalModels;
+use bizra_omega::adapters::edge::model::ModelSource;
+use bizra_omega::adapters::models::tuning::Tuning;
 use bizra_omega::config::{Config, Engine, Speculation};
 use bizra_omega::node::Node;
 use rustix::process::Signal;
@@ -156,6 +159,18 @@ async fn an_engine_that_is_killed_is_hardly_noticed() {
     assert_eq!(content(&post(&chats, &question).await), content(&theirs));
     // Frozen: it is replaced.
     send(Signal::STOP, &engines(&link));
+    assert_eq!(content(&post(&chats, &question).await), content(&theirs));
+    // Frozen in the middle of an answer: that ends within seconds.
+    let long =
+        json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 2000, "temperature": 0, "stream": true });
+    let client = live::Client::new(node.address(), dir.path());
+    let mut stream = client.try_post("/../../v1/completions", &long).await.unwrap();
+    while !String::from_utf8_lossy(&stream.chunk().await.unwrap().unwrap()).contains("\"text\":\",")
+    {
+    }
+    send(Signal::STOP, &engines(&link));
+    let rest = tokio::time::timeout(60 * SECOND, stream.text()).await.unwrap().unwrap();
+    assert!(rest.contains("\"error\""), "{rest}");
     assert_eq!(content(&post(&chats, &question).await), content(&theirs));
     // It cannot start for a while: it is tried again.
     let (program, away) = (dir.path().join("llama-server"), dir.path().join("away"));
@@ -335,8 +350,15 @@ async fn config_with_installed_engine(dir: &Path) -> (Config, Value) {
 async fn an_engine_that_is_installed_answers() {
     let dir = tempfile::tempdir().unwrap();
     let (mut config, engine) = config_with_installed_engine(dir.path()).await;
-    config.inference.edge.speculation = Speculation::NgramMod;
     config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
+    let model = LocalModels::new(vec![ModelSource::Path(fetched("BIZRA_TEST_MODEL").into())], None)
+        .with_server()
+        .look();
+    for (speedup, chosen) in
+        [(2.0, Speculation::NgramMod), (1.05, Speculation::None), (2.0, Speculation::NgramMod)]
+    {
+        assert_eq!(Tuning::record(dir.path(), &model[0], speedup).unwrap(), chosen);
+    }
     let node = bizra_omega::node::start(config).await.unwrap();
     let body = json!({ "messages": chat(&["Hi"]), "max_tokens": 4, "temperature": 0 });
     let answer = post(&format!("http://{}/v1/chat/completions", node.address()), &body).await;
@@ -357,6 +379,12 @@ async fn an_engine_that_is_installed_answers() {
     assert_eq!(guessed["choices"][0]["text"], exact["choices"][0]["text"], "{guessed}");
     let chances = exact["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
     assert_eq!(chances.len(), 60);
+    let tree = live::Client::new(node.address(), dir.path()).get("/actors").await.1.to_string();
+    assert_eq!(
+        tree.matches("\"name\":\"edge:").count(),
+        2,
+        "one engine guesses as it was tuned, one does not: {tree}"
+    );
     assert!(chances.iter().all(|it| it.as_f64().unwrap() < 0.0), "{chances:?}");
     node.shutdown().await;
 }

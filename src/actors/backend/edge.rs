@@ -17,11 +17,12 @@ use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
 use crate::actors::backend::{Broken, NO_DECISIONS, Received, answer, begin, receive};
 use crate::adapters::edge::built_in::BuiltInEngine;
 use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels};
-use crate::adapters::edge::demo::{DEMO, DEMO_NOTE};
+use crate::adapters::edge::demo::DEMO_NOTE;
 use crate::adapters::edge::generate::GenerateLimits;
 use crate::adapters::edge::llama_server::LlamaServerSettings;
 use crate::adapters::edge::model::ModelSource;
 use crate::adapters::edge::process::EngineProcess;
+use crate::adapters::models::tuning::Tuning;
 use crate::adapters::upstream::ServerError;
 use crate::clock;
 use crate::config;
@@ -69,15 +70,14 @@ pub struct Setup {
 impl EdgeBackend {
     /// A backend for these models.
     pub fn with(setup: Setup) -> Self {
-        let mut named: Vec<_> = setup.models.into_iter().map(ModelSource::Path).collect();
-        if named.is_empty() {
-            named.push(DEMO);
-        }
+        let named = setup.models.into_iter().map(ModelSource::Path).collect();
+        let tuning = setup.data_dir.as_deref().map(Tuning::read).unwrap_or_default();
         let catalogue = LocalModels::new(named, setup.data_dir);
         Self {
             cache: Arc::new(ModelCache::new(
                 catalogue,
                 setup.server,
+                tuning,
                 setup.memory_bytes,
                 setup.limits,
                 setup.parallel,

@@ -10,6 +10,7 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use crate::adapters::edge::demo::DEMO;
 use crate::adapters::edge::encoding::token_type;
 use crate::adapters::edge::engine_program::inspect;
 use crate::adapters::edge::gguf::{GgufHeader, HeaderError, Value, read_metadata};
@@ -113,9 +114,10 @@ pub struct LocalModels {
 
 impl LocalModels {
     /// Looks at these, at what the model store in `data_dir` has, and at the files `*.gguf` of its
-    /// folder `models`, which need not be there.
+    /// folder `models`, which need not be there. Without any that is named, the demo is.
     #[must_use]
     pub fn new(named: Vec<ModelSource>, data_dir: Option<PathBuf>) -> Self {
+        let named = if named.is_empty() { vec![DEMO] } else { named };
         Self { named, data_dir, has_server: false, read: Mutex::default() }
     }
 

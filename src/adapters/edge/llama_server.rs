@@ -46,7 +46,7 @@ const LOAD_WAIT: Duration = Duration::from_secs(900);
 /// Pause between looks whether it has loaded.
 const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
-/// A server that has not begun to answer after so long is asked whether it lives.
+/// A server that is silent for so long is asked whether it lives.
 const LIFE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Tokens of a prompt that are read before the server looks whether anybody still waits for the answer; it computes
@@ -272,16 +272,9 @@ impl LlamaServer {
         now: Timestamp,
     ) -> Result<LlamaServerAnswer, ServerError> {
         let abandoned = AbandonedWork(Some((self.process.killer(), self.server.clone())));
-        // A long prompt keeps it silent too; only a frozen one does not tell its health.
-        let frozen = async {
-            sleep(LIFE_PAUSE).await;
-            if timeout(LIFE_WAIT, self.server.call("health", None)).await.is_ok() {
-                std::future::pending::<()>().await;
-            }
-        };
         let asked = tokio::select! {
             asked = self.ask(request, now) => asked,
-            () = frozen => Err(ServerError::Silent(LIFE_WAIT)),
+            () = frozen(&self.server) => Err(ServerError::Silent(LIFE_WAIT)),
         };
         match asked {
             Ok(stream) => Ok(LlamaServerAnswer { stream, abandoned }),
@@ -413,6 +406,16 @@ impl EngineProcess for LlamaServer {
     }
 }
 
+/// Ends when a server does not tell its health. Silence alone may be a long prompt, also of another request.
+async fn frozen(server: &OpenAiServer) {
+    loop {
+        sleep(LIFE_PAUSE).await;
+        if timeout(LIFE_WAIT, Box::pin(server.call("health", None))).await.is_err() {
+            return;
+        }
+    }
+}
+
 /// An answer on its way. Dropping it makes the server stop, which is ended if it does not.
 #[derive(Debug)]
 pub struct LlamaServerAnswer {
@@ -426,7 +429,12 @@ impl LlamaServerAnswer {
     /// # Errors
     /// As [`OpenAiStream::next`].
     pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
-        let part = self.stream.next().await;
+        let Some((_, server)) = &self.abandoned.0 else { return self.stream.next().await };
+        let part = tokio::select! {
+            biased;
+            part = self.stream.next() => part,
+            () = frozen(server) => Err(ServerError::Stalled(LIFE_WAIT)),
+        };
         if matches!(part, Ok(AnswerPart::End(_)) | Err(_)) {
             self.abandoned.0 = None;
         }

@@ -18,6 +18,7 @@ use crate::adapters::edge::generate::GenerateLimits;
 use crate::adapters::edge::llama_server::{EngineError, LlamaServer, LlamaServerSettings};
 use crate::adapters::edge::model::{KnownDigest, ModelSource, digest};
 use crate::adapters::edge::process::EngineProcess;
+use crate::adapters::models::tuning::Tuning;
 use crate::adapters::models::{Hold, hold};
 use crate::config::Speculation;
 use crate::domain::inference::resident::{NoMemory, Residents};
@@ -46,6 +47,8 @@ pub(super) struct ModelCache {
     catalogue: Arc<LocalModels>,
     /// Runs files where it is installed.
     server: Option<LlamaServerSettings>,
+    /// As it was at the start: a running engine cannot change it.
+    tuning: Tuning,
     /// What a request may use of the built-in engine, and how many compute there at once.
     limits: GenerateLimits,
     parallel: usize,
@@ -165,6 +168,7 @@ impl ModelCache {
     pub(super) fn new(
         catalogue: LocalModels,
         server: Option<LlamaServerSettings>,
+        tuning: Tuning,
         memory_bytes: u64,
         limits: GenerateLimits,
         parallel: usize,
@@ -183,6 +187,7 @@ impl ModelCache {
         };
         Self {
             catalogue: Arc::new(catalogue),
+            tuning,
             server,
             limits,
             parallel,
@@ -379,7 +384,10 @@ impl ModelCache {
     /// How llama.cpp guesses ahead for a model. It cannot where there are pictures, and a decision has no text.
     fn speculation(&self, seen: &FoundModel) -> Speculation {
         let can = seen.role == EngineRole::Main && seen.projector.is_none() && !decides(seen);
-        self.server_for(seen).filter(|_| can).map_or(Speculation::None, |it| it.speculation)
+        match self.server_for(seen).filter(|_| can).map_or(Speculation::None, |it| it.speculation) {
+            Speculation::Auto => self.tuning.speculation(seen),
+            chosen => chosen,
+        }
     }
 
     /// Which engine of a model serves a request.
