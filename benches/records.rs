@@ -1,5 +1,5 @@
 //! What the books and the transparency log cost an answer, and how they grow. An argument chooses one of: charges,
-//! keys, shares, log.
+//! keys, shares, log, events.
 
 #![expect(clippy::print_stdout, reason = "it prints what it measured")]
 
@@ -20,6 +20,7 @@ use bizra_omega::domain::ledger::{Demand, KeyTerms, LOCAL, Usage};
 use bizra_omega::domain::rate::ClientAddr;
 use bizra_omega::domain::tlog::Tree;
 use bizra_omega::messages::addr::Deadline;
+use bizra_omega::messages::event::{Event, Events, InferenceEvent, Topic};
 use bizra_omega::messages::handles::Handles;
 use bizra_omega::{clock, node};
 use futures_util::future::join_all;
@@ -236,5 +237,22 @@ async fn main() {
     }
     node.shutdown().await;
     is_chosen("shares").then(shares);
+    is_chosen("events").then(events);
     is_chosen("log").then(log);
+}
+
+/// What an event costs its source, alone and with a subscriber that lags as far as it can, as the hunter may.
+fn events() {
+    for subscribers in [0, 1] {
+        let events = Events::new(Default::default());
+        let _held: Vec<_> = (0..subscribers).map(|_| events.subscribe(Topic::Inference)).collect();
+        let publish = |_| {
+            events.publish(black_box(Event::Inference(InferenceEvent::Began {
+                request_id: String::new(),
+            })))
+        };
+        let nanoseconds =
+            median((0..999).map(|_| microseconds(|| (0..1000).for_each(publish))).collect());
+        println!("an event with {subscribers} subscribers: {nanoseconds:.0} ns");
+    }
 }

@@ -49,6 +49,7 @@ pub(super) struct InferenceMetrics {
     attempts: Family<AttemptLabels, Counter>,
     first_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
     tokens_per_second: Family<BackendLabel, Histogram, fn() -> Histogram>,
+    output_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
     tokens: Family<TokenLabels, Counter>,
 }
 
@@ -87,9 +88,25 @@ impl InferenceMetrics {
             "Tokens of an answer by the time it took the backend",
             tokens_per_second.clone(),
         );
+        // A quarter of a millisecond to two seconds.
+        let output_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram> =
+            Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 14)));
+        inference.register_with_unit(
+            "time_per_output_token",
+            "For each token of an answer after the first",
+            Unit::Seconds,
+            output_token_seconds.clone(),
+        );
         let tokens = Family::default();
         inference.register("tokens", "Tokens read and generated", tokens.clone());
-        Self { requests, attempts, first_token_seconds, tokens_per_second, tokens }
+        Self {
+            requests,
+            attempts,
+            first_token_seconds,
+            tokens_per_second,
+            output_token_seconds,
+            tokens,
+        }
     }
 }
 
@@ -126,6 +143,10 @@ impl InferenceMeter {
             #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^53")]
             let rate = work.output_tokens as f64 / seconds;
             self.0.tokens_per_second.get_or_create(&label).observe(rate);
+        }
+        if seconds > first && work.output_tokens > 1 {
+            let each = (seconds - first) / (work.output_tokens - 1) as f64;
+            self.0.output_token_seconds.get_or_create(&label).observe(each);
         }
         for (direction, count) in [("input", work.input_tokens), ("output", work.output_tokens)] {
             let labels = TokenLabels { backend: backend.to_owned(), direction };

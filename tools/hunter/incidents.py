@@ -91,10 +91,14 @@ class Incident:
 
     async def user(self, name: str, tasks: set) -> None:
         key = (await self.post(f"/keys/{name}", {}))["secret"]
+        due = time.time()
         while True:
             is_odd = name == "bob"
             per_look = 2.5 * (1 + 0.6 * math.sin((time.time() - self.began) / LOOK / 10) if self.during("daily rhythm") else 1)
-            await asyncio.sleep(LOOK * self.random.expovariate(per_look + is_odd * self.during("flood", 50, 90, looks=15)))
+            # By the clock: sleeps that each end a little late would add up to no flood at all.
+            due += LOOK * self.random.expovariate(per_look + is_odd * self.during("flood", 50, 90, looks=15))
+            if due > time.time():
+                await asyncio.sleep(due - time.time())
             if self.during("silence") or name == "new" and not self.during("new user"):
                 continue
             is_bad = self.random.random() < 0.01 + self.during("refusals", 0.25, 0.7)

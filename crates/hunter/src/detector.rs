@@ -119,7 +119,7 @@ impl Detector {
             bad * (alarming / usual).ln() + (total - bad) * ((1.0 - alarming) / (1.0 - usual)).ln();
         self.value = bad / total;
         self.learn();
-        (ratio / 12.0).clamp(-0.4, 0.4).min(if bad == 0.0 && self.is_alarmed { -0.1 } else { 1.0 })
+        (ratio / 9.0).clamp(-0.4, 0.4).min(if bad == 0.0 && self.is_alarmed { -0.1 } else { 1.0 })
     }
 
     fn learn(&mut self) {

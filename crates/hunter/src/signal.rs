@@ -56,7 +56,7 @@ pub enum Signal {
     Stall,
     /// Failed calls of a backend that has worked before.
     BackendFailures,
-    /// Mean tokens a second of a backend's answers.
+    /// Tokens a second of a backend's answers, from their first token on.
     TokenRate,
     /// Mean seconds to a backend's first token.
     FirstToken,

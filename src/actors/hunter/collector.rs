@@ -263,7 +263,13 @@ impl<'a> Look<'a> {
         self.means(Signal::FirstToken, "inference_time_to_first_token_seconds", "backend", |_| {
             true
         });
-        self.means(Signal::TokenRate, "inference_tokens_per_second", "backend", |_| true);
+        // Not tokens by the whole time, which falls with every long prompt or short answer.
+        self.means(Signal::TokenRate, "inference_time_per_output_token_seconds", "backend", |_| {
+            true
+        });
+        for reading in self.readings.iter_mut().filter(|it| it.signal == Signal::TokenRate) {
+            reading.value = reading.value.max(1e-6).recip();
+        }
         let [answered, failed] = [&["ok"][..], &FAILURES]
             .map(|it| self.counts("inference_attempts_total", "backend", it));
         let shed = self.counts("inference_shed_total", "backend", &[]);

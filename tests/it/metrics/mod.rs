@@ -166,6 +166,7 @@ async fn by_requests(moves: &mut Moves<'_>) {
         "bizra_inference_attempts_total{backend=\"edge\",outcome=\"ok\"}",
         "bizra_inference_time_to_first_token_seconds_count{backend=\"edge\"}",
         "bizra_inference_tokens_per_second_count{backend=\"edge\"}",
+        "bizra_inference_time_per_output_token_seconds_count{backend=\"edge\"}",
         "bizra_inference_queue_seconds_count{backend=\"edge\"}",
         "bizra_inference_tokens_total{backend=\"edge\",direction=\"input\"}",
         "bizra_inference_tokens_total{backend=\"edge\",direction=\"output\"}",
