@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -99,23 +100,27 @@ pub async fn start(config: Config) -> Result<Node, StartError> {
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_with(
+// Boxed and not inlined, here and below: an `async fn` is compiled anew, with every actor, in each crate that awaits it.
+#[inline(never)]
+pub fn start_with(
     config: Config,
     passphrase: Option<Passphrase>,
-) -> Result<Node, StartError> {
-    let started = Instant::now();
-    let drain = Duration::from_secs(config.http.drain_seconds);
-    let tls = listener::tls(&config)?;
-    let ground = NodeResources::take(&config, passphrase).await?;
-    let door = BoundListener::make(&config, tls).await?;
-    let open = |plan: &ChildPlanner<'_>, handles: &Handles, metrics: &Metrics, embedder| {
-        let (child, opened) = door.child(plan, &config, handles, metrics, started, embedder);
-        (Some(child), opened)
-    };
-    let (inside, door) = assemble(&config, ground, drain, open).await?;
-    door.write_address();
-    door.log_start(&config, &inside.node_id().await);
-    Ok(Node { door, inside, drain })
+) -> BoxFuture<'static, Result<Node, StartError>> {
+    Box::pin(async move {
+        let started = Instant::now();
+        let drain = Duration::from_secs(config.http.drain_seconds);
+        let tls = listener::tls(&config)?;
+        let ground = NodeResources::take(&config, passphrase).await?;
+        let door = BoundListener::make(&config, tls).await?;
+        let open = |plan: &ChildPlanner<'_>, handles: &Handles, metrics: &Metrics, embedder| {
+            let (child, opened) = door.child(plan, &config, handles, metrics, started, embedder);
+            (Some(child), opened)
+        };
+        let (inside, door) = assemble(&config, ground, drain, open).await?;
+        door.write_address();
+        door.log_start(&config, &inside.node_id().await);
+        Ok(Node { door, inside, drain })
+    })
 }
 
 /// Starts a node inside another program, which nothing else reaches: as [`start`], but it binds no
@@ -123,12 +128,16 @@ pub async fn start_with(
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_embedded(config: Config) -> Result<Embedded, StartError> {
-    let ground = NodeResources::take(&config, None).await?;
-    let (inside, ()) = assemble(&config, ground, Duration::ZERO, |_, _, _, _| (None, ())).await?;
-    let (node, data_dir) = (inside.node_id().await, config.node.data_dir.display());
-    info!(node, %data_dir, "the embedded node is up");
-    Ok(inside)
+#[inline(never)]
+pub fn start_embedded(config: Config) -> BoxFuture<'static, Result<Embedded, StartError>> {
+    Box::pin(async move {
+        let ground = NodeResources::take(&config, None).await?;
+        let (inside, ()) =
+            assemble(&config, ground, Duration::ZERO, |_, _, _, _| (None, ())).await?;
+        let (node, data_dir) = (inside.node_id().await, config.node.data_dir.display());
+        info!(node, %data_dir, "the embedded node is up");
+        Ok(inside)
+    })
 }
 
 /// What a node stands on: its part of the disk and what it read there.

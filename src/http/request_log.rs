@@ -33,6 +33,9 @@ use crate::trace;
 /// The status of a request whose caller left before there was one; seen only in logs and metrics.
 const CALLER_LEFT: u16 = 499;
 
+/// What orchestrators and the page ask every few seconds. They are counted, and logged only when they fail.
+const PROBES: [&str; 4] = ["/health", "/api/v1/health", "/livez", "/readyz"];
+
 /// Nothing that is answered is a page, but for those that say otherwise: no script runs in it, and
 /// nobody frames it.
 const NO_CONTENT: HeaderValue =
@@ -62,7 +65,11 @@ pub(super) async fn observe(State(app): State<App>, mut request: Request, next: 
     // The pattern and never the path: labels are few.
     let route = route.map_or("none", |route| route.path.as_str());
     let labels = HttpLabels { method: method(request.method()), route };
-    let span = trace::request(id.as_str(), labels.method, labels.route, request.headers());
+    let span = if PROBES.contains(&route) {
+        Span::none()
+    } else {
+        trace::request(id.as_str(), labels.method, route, request.headers())
+    };
     let mut record = RequestRecord::begin(&app.metrics, labels, id.clone(), span.clone());
     let shape = ErrorShape::of(&request);
 
@@ -220,6 +227,9 @@ impl Drop for RequestRecord {
         let elapsed = self.started.elapsed();
         self.metrics.request_ended(&self.labels, self.status, elapsed);
         trace::answered(&self.span, self.status);
+        if self.status == 200 && PROBES.contains(&self.labels.route) {
+            return;
+        }
         tracing::info!(
             method = self.labels.method,
             route = self.labels.route,

@@ -104,7 +104,8 @@ fn script(program: &str, arguments: &[&str]) -> ExitCode {
 
 /// The tests, and those of what is not built by default.
 fn test<'a>(rest: &[&'a str]) -> Vec<Step<'a>> {
-    let traces = ["test", "--locked", "--features", "otlp", "--test", "otlp"];
+    // With the workspace, or every dependency whose features then differ would be built a second time.
+    let traces = ["test", "--workspace", "--locked", "--features", "otlp", "--test", "otlp"];
     let all = with(&["test", "--workspace", "--locked"], rest);
     // Arguments choose among the tests of the workspace, whose summary comes last.
     if rest.is_empty() { vec![Step::new(&traces), all] } else { vec![all] }

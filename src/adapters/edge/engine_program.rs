@@ -110,6 +110,8 @@ pub(super) fn command(task: &str) -> Result<Command, String> {
     let mut command = Command::new(&known[0]);
     command.arg0("bizra-api").args(&known[1..]).arg(ARGUMENT).arg(task);
     command.envs(threads::variables());
+    // The allocator would set aside a gibibyte at once, which counts against the limit on memory.
+    command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
     Ok(command)
 }
 

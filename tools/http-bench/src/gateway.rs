@@ -107,7 +107,28 @@ pub(crate) fn measure(
         }
     }
     drop((node, mock));
+    saturate(out, &runtime, time, rounds)?;
     failover(out, &runtime, rounds)
+}
+
+/// The most answers a second, before a server that does not wait. With one that takes 75 ms, 256 connections get
+/// 3,413 whatever the node does.
+fn saturate(
+    out: &mut impl Write,
+    runtime: &tokio::runtime::Runtime,
+    time: Duration,
+    rounds: usize,
+) -> io::Result<()> {
+    let mock = Served::start(["mock", "0", "0"].map(OsStr::new))?;
+    let node = node(&[&mock])?;
+    let target = Target { address: node.address(), token: node.token().to_owned() };
+    let round = |_| Ok(Row::of(&runtime.block_on(load(&target, 256, time, false))?, time, false));
+    let Row { rate, failed, .. } =
+        Row::median(&(0..rounds).map(round).collect::<io::Result<Vec<_>>>()?);
+    writeln!(
+        out,
+        "\nbefore a server that answers at once, 256 connections: {rate:.0} answers a second, {failed} failed"
+    )
 }
 
 #[derive(Clone)]

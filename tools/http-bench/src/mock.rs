@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::serve::ListenerExt as _;
 use axum::{Json, Router};
 use futures_util::stream::{self, StreamExt as _};
 use serde_json::{Value, json};
@@ -41,7 +42,8 @@ pub(crate) fn serve(first: Duration, between: Duration) -> io::Result<()> {
         let mut out = io::stdout();
         writeln!(out, "{}", listener.local_addr()?)?;
         out.flush()?;
-        axum::serve(listener, app).await
+        // As model servers do. Otherwise a piece may wait 40 ms for the acknowledgement of the one before.
+        axum::serve(listener.tap_io(|it| _ = it.set_nodelay(true)), app).await
     })
 }
 
