@@ -16,7 +16,7 @@ use tracing::error;
 
 use crate::actor::in_order;
 use crate::domain::constitution::{Constitution, ConstitutionError};
-use crate::domain::gate::{GateInput, Receipt, Surroundings, run, run_timed};
+use crate::domain::gate::{GateInput, GateVerdict, Receipt, Surroundings, run, run_timed};
 use crate::domain::profile::{Gate, GateProfile};
 use crate::domain::reject::RejectCode;
 use crate::messages::addr::Deadline;
@@ -87,6 +87,13 @@ impl GateRunner {
         deadline: Deadline,
     ) -> Vec<Receipt> {
         self.judge(profile, Surroundings::default()).check(inputs, deadline).await
+    }
+
+    /// Counts a verdict that was added to a receipt after its run.
+    pub fn count_last(&self, receipt: &Receipt) {
+        let mut passed = [0; Gate::ALL.len()];
+        count(&self.meter, receipt.verdicts().last(), &mut passed);
+        self.meter.passed(&passed);
     }
 
     /// A judge by the constitution in force now.
@@ -178,7 +185,7 @@ impl Judge {
                     return self.refuse(input, RejectCode::RejectTimeout, reason);
                 }
                 let receipt = self.guard(input, gates);
-                self.count(&receipt, &mut passed);
+                count(&self.meter, receipt.verdicts(), &mut passed);
                 receipt
             })
             .collect();
@@ -197,15 +204,19 @@ impl Judge {
             Receipt::refusal(self.profile, digest, content, RejectCode::RejectInternal, reason)
         })
     }
+}
 
-    /// Counts what is found at once, and what passes, which is the rule, in `passed`.
-    fn count(&self, receipt: &Receipt, passed: &mut [u64; Gate::ALL.len()]) {
-        for verdict in receipt.verdicts() {
-            match verdict.code {
-                None if verdict.passed => passed[verdict.gate as usize] += 1,
-                None => self.meter.found(verdict.gate.as_str(), "unavailable"),
-                Some(code) => self.meter.found(verdict.gate.as_str(), code.as_str()),
-            }
+/// Counts what is found at once, and what passes, which is the rule, in `passed`.
+fn count<'v>(
+    meter: &GateMeter,
+    verdicts: impl IntoIterator<Item = &'v GateVerdict>,
+    passed: &mut [u64; Gate::ALL.len()],
+) {
+    for verdict in verdicts {
+        match verdict.code {
+            None if verdict.passed => passed[verdict.gate as usize] += 1,
+            None => meter.found(verdict.gate.as_str(), "unavailable"),
+            Some(code) => meter.found(verdict.gate.as_str(), code.as_str()),
         }
     }
 }

@@ -173,6 +173,7 @@ pub mod cli {
     pub mod chaos;
     pub mod client;
     pub mod commands;
+    mod compare;
     pub mod constitution;
     mod doctor;
     mod engine;

@@ -5,6 +5,7 @@
 mod attempt;
 mod events;
 mod listing;
+mod meaning;
 mod output;
 mod peer;
 mod pool;
@@ -26,7 +27,7 @@ use crate::adapters::p2p::link::PeerPlace;
 use crate::adapters::store::{Store, StoreError};
 use crate::config;
 use crate::domain::envelope::{EnvelopeId, SealError};
-use crate::domain::gate::{GateInput, Receipt};
+use crate::domain::gate::{GateInput, Receipt, Surroundings};
 use crate::domain::gossip::roster::transport_key;
 use crate::domain::inference::affinity::ConversationKey;
 use crate::domain::inference::conversation::Form;
@@ -96,6 +97,19 @@ impl BackendAddr {
         }
     }
 
+    /// Whether a request means this one. Members are named by node id, since their places change with a restart.
+    fn is_called(&self, name: &str) -> bool {
+        match self {
+            Self::Actor(addr) => addr.name().as_str() == name,
+            Self::Peer(place) => {
+                is_node_id(name)
+                    && place
+                        .link()
+                        .is_some_and(|it| it.public_key.node_id().to_hex().starts_with(name))
+            }
+        }
+    }
+
     /// Whether nobody is there. Then it is neither tried nor shown.
     fn is_vacant(&self) -> bool {
         matches!(self, Self::Peer(place) if place.is_vacant())
@@ -127,6 +141,11 @@ impl BackendAddr {
             Self::Peer(place) => Ok(peer::generate(place, &request, pieces, until).await),
         }
     }
+}
+
+/// Whether it is a node id, or as much of one as `bizra peers` prints.
+fn is_node_id(name: &str) -> bool {
+    (8..=32).contains(&name.len()) && name.bytes().all(|it| it.is_ascii_hexdigit())
 }
 
 /// How prompts are shared out between backends.
@@ -185,6 +204,8 @@ pub struct InferenceRouterActor {
     pool: BackendPool,
     /// The same, so that a backend that is too busy to answer is not taken for one without models.
     listing: ModelLists,
+    /// The same, because each entry took a pass of a model.
+    meanings: meaning::MeaningCache,
     events: Option<Events>,
     meter: InferenceMeter,
     /// Where answers are logged. What could not be is not worked out.
@@ -215,6 +236,7 @@ impl InferenceRouterActor {
             events,
             meter,
             store: None,
+            meanings: Arc::default(),
             accounts: Accounts::default(),
         }
     }
@@ -367,12 +389,17 @@ impl InferenceRouterActor {
         let asked =
             asked.into_iter().filter_map(|(name, text)| Some((name, GateInput::text(text?))));
         let step = || deadline.at_most(STEP_WAIT);
-        let input = self.judge(GateProfile::InferenceInput, asked.collect(), "", step()).await?;
+        let input =
+            self.judge(GateProfile::InferenceInput, asked.collect(), "", hold, deadline).await?;
         let discard = if progress.is_some() { DISCARD } else { "" };
 
         let conversation = ConversationKey::of(&request);
         let Plan { steps, way_out } = self.plan(&mut request, conversation, step()).await?;
-        let until = deadline.earlier_by((deadline.remaining() / 10).min(RESERVE_MAX));
+        let until = deadline.earlier_by(match self.gates.constitution().document().meaning {
+            // Another model may have to read all of the answer.
+            Some(_) => deadline.remaining() / 4,
+            None => (deadline.remaining() / 10).min(RESERVE_MAX),
+        });
         let mut attempts = Attempts::new(&self.pool, &request, hold, progress, until, deadline);
         let (tier, mut generated) = match attempts.run(&steps).await {
             Err(InferenceError::Unable { field, reason }) => {
@@ -399,8 +426,9 @@ impl InferenceRouterActor {
             elapsed: began.elapsed(),
             work: self.pool.note(conversation, attempts.answered()),
         };
-        let output =
-            self.judge(GateProfile::InferenceOutput, output.inputs(), discard, step()).await?;
+        let output = self
+            .judge(GateProfile::InferenceOutput, output.inputs(), discard, hold, deadline)
+            .await?;
         let is_degraded = route::is_degraded(request.tier, tier);
 
         let (attempts, queued) = attempts.into_done();
@@ -469,13 +497,20 @@ impl InferenceRouterActor {
         profile: GateProfile,
         contents: Vec<(&'static str, GateInput)>,
         advice: &str,
+        hold: &TokenHold,
         deadline: Deadline,
     ) -> Result<Vec<(&'static str, Receipt)>, InferenceError> {
         let (names, inputs): (Vec<_>, Vec<_>) = contents.into_iter().unzip();
-        let judging = self.gates.check(profile, inputs, deadline);
-        let receipts = tokio::time::timeout_at(deadline.instant(), judging).await;
+        let (judge, step) =
+            (self.gates.judge(profile, Surroundings::default()), deadline.at_most(STEP_WAIT));
+        let receipts = tokio::time::timeout_at(step.instant(), judge.check(inputs, step)).await;
         let receipts = receipts.map_err(|_| InferenceError::Timeout)?;
-        let receipts: Vec<_> = names.into_iter().zip(receipts).collect();
+        let mut receipts: Vec<_> = names.into_iter().zip(receipts).collect();
+        if let Some(terms) = &judge.constitution().document().meaning
+            && receipts.iter().all(|(_, receipt)| receipt.passed())
+        {
+            Box::pin(self.judge_meaning(terms, &mut receipts, advice, hold, deadline)).await?;
+        }
         let Some((name, refusal)) = receipts.iter().find(|(_, receipt)| !receipt.passed()) else {
             return Ok(receipts);
         };
@@ -534,7 +569,8 @@ impl InferenceRouterActor {
         let offers = backends.zip(models.into_iter().zip(&stocks)).enumerate();
         let is_open = |backend: &Backend| {
             let goes_on = request.is_from_peer && backend.tier == Tier::Pool;
-            !backend.addr.is_vacant() && !goes_on
+            let is_wanted = request.backend.as_ref().is_none_or(|it| backend.addr.is_called(it));
+            is_wanted && !backend.addr.is_vacant() && !goes_on
         };
         let offer = |(index, ((backend, standing), (models, stock))): (_, (_, (_, &Stock)))| {
             let backend: &Backend = backend;
@@ -544,7 +580,8 @@ impl InferenceRouterActor {
             is_open.then_some((index, Offer { tier, models, standing, is_last_resort }))
         };
         let (places, offers): (Vec<usize>, Vec<_>) = offers.filter_map(offer).unzip();
-        let steps = route::plan(request.tier, model, request.complexity, &offers, turn);
+        let tier = self.tier_of(request)?;
+        let steps = route::plan(tier, model, request.complexity, &offers, turn);
         let steps = steps.map_err(|missing| InferenceError::UnknownModel {
             model: model.unwrap_or_default().to_owned(),
             tier: request.tier,
@@ -560,6 +597,25 @@ impl InferenceRouterActor {
             || stocks.iter().zip(self.pool.backends()).any(|(it, b)| is_barred(b.tier, *it));
         let way_out = (!has_other && has_barred()).then(|| no_model(&away));
         Ok(Plan { steps: steps.into_iter().map(placed).collect(), way_out })
+    }
+
+    /// The tier that a request asks for, by itself or by naming a backend.
+    fn tier_of(&self, request: &InferenceRequest) -> Result<Option<Tier>, InferenceError> {
+        let Some(name) = &request.backend else { return Ok(request.tier) };
+        let unable = |reason: String| Err(InferenceError::Unable { field: "backend", reason });
+        match self.pool.backends().iter().find(|it| it.addr.is_called(name)) {
+            None if is_node_id(name) => Err(InferenceError::Unavailable(format!(
+                "the member {name} cannot be asked now; see bizra peers"
+            ))),
+            None => unable(
+                "there is no such backend; name one of this node, or a member by its node id"
+                    .to_owned(),
+            ),
+            Some(it) if request.tier.is_some_and(|tier| tier != it.tier) => {
+                unable(format!("{name} serves the tier {}; leave out tier or backend", it.tier))
+            }
+            Some(it) => Ok(Some(it.tier)),
+        }
     }
 
     /// The members that may have models and cannot be asked now.

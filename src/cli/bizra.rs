@@ -157,6 +157,13 @@ pub(super) enum Command {
         /// Its name or node id, as peers prints it
         node: String,
     },
+    /// Ask every machine that offers a model the same, and see whether their answers agree
+    Compare {
+        /// The model, as peers prints it
+        model: String,
+        /// Questions of your own, which no machine can have prepared for [default: eight general ones]
+        prompts: Vec<String>,
+    },
     /// Leave the federation
     Leave,
     /// Found the federation, so that its members decide together; alone it shows who has signed

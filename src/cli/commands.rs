@@ -111,6 +111,9 @@ async fn carry_out(
         Command::Peers => federation::peers(&target.client()?, say).await,
         Command::Forgive { node } => federation::forgive(&node, &target.client()?, say).await,
         Command::Remove { node } => federation::remove(&node, &target.client()?, say).await,
+        Command::Compare { model, prompts } => {
+            crate::cli::compare::run(&model, prompts, &target.client()?, say).await
+        }
         Command::Leave => federation::leave(&target.client()?, say).await,
         Command::Agent(command) => agent::run(command, target, say).await,
         Command::Preferences(command) => preferences::run(command, target, say).await,

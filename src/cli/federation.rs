@@ -219,7 +219,7 @@ pub(super) async fn leave(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, 
 }
 
 /// A machine's name and the beginning of its id, for people.
-fn named(peer: &Value) -> String {
+pub(super) fn named(peer: &Value) -> String {
     let (name, node_id) = (show::plain(&peer["name"]), show::plain(&peer["node_id"]));
     format!("{name} ({})", node_id.get(..SHORT_ID_DIGITS).unwrap_or_default())
 }

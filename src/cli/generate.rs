@@ -16,7 +16,7 @@ use crate::private_file;
 
 /// Time for an answer that has to be generated, or for its first piece: a large model on a small
 /// machine takes minutes.
-const GENERATE_WAIT: Duration = Duration::from_secs(600);
+pub(super) const GENERATE_WAIT: Duration = Duration::from_secs(600);
 
 /// What `bizra generate` takes. The ranges are the node's to check: it may allow more or less.
 #[derive(Debug, Args)]

@@ -12,6 +12,7 @@ use crate::domain::constitution::document::{
     AutonomyTerms, ConstitutionRule, Penalty, Profiles, TrustTerms,
 };
 use crate::domain::constitution::{Constitution, ConstitutionCheck, RuleCheck, RulesVerdict};
+use crate::domain::gate::meaning::MeaningTerms;
 use crate::domain::score::Score;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
@@ -44,6 +45,9 @@ pub(super) struct Shown {
     snr_threshold: Score,
     /// The most harm that passes. More is a veto, whatever the other scores.
     harm_ceiling: Score,
+    /// What a decision model is asked about prompts and answers; absent if nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    meaning: Option<MeaningTerms>,
     /// What may be done without a person.
     autonomy: AutonomyTerms,
     /// What is asked of the standing of a sender.
@@ -67,6 +71,7 @@ impl From<&Constitution> for Shown {
             ihsan_target: document.ihsan.target,
             snr_threshold: document.snr.threshold,
             harm_ceiling: document.harm.ceiling,
+            meaning: document.meaning.clone(),
             autonomy: document.autonomy,
             trust: document.trust,
             rules: document.rules.clone(),

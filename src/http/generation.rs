@@ -82,6 +82,8 @@ pub(super) struct Asked {
     pub(super) is_stream: bool,
     /// How many answers to give; more than one only as a whole.
     pub(super) count: usize,
+    /// The only backend that may answer.
+    pub(super) backend: Option<String>,
     /// Whose preferences to tell the model, and where they were asked for.
     pub(super) preferences_of: Option<(&'static str, String)>,
 }
@@ -96,7 +98,7 @@ impl Asked {
     ) -> Self {
         let model = model.filter(|model| model != AUTO);
         let raw = RawRequest { model, max_tokens: raw.max_tokens.or(Some(-1)), ..raw };
-        Self { raw, is_stream: is_stream.unwrap_or(false), count: 1, preferences_of: None }
+        Self { raw, is_stream: is_stream.unwrap_or(false), count: 1, ..Self::default() }
     }
 }
 
@@ -133,11 +135,12 @@ impl Generation {
         asked: Asked,
         mut encoder: impl ResponseEncoder,
     ) -> Result<Response, ApiError> {
-        let Asked { mut raw, is_stream, count, preferences_of } = asked;
+        let Asked { mut raw, is_stream, count, backend, preferences_of } = asked;
         self.deadline = self.timeout.limit(self.deadline, is_stream);
         let runs_tools = tool_loop::describe(&self, &mut raw, count).await?;
         let request = raw.validate(&self.app.limits.prompts);
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
+        request.backend = backend;
         let mut preferences = None;
         if let Some((place, subject)) = preferences_of {
             let key =

@@ -75,6 +75,8 @@ pub(super) struct PromptRequest {
         extensions(("maxLength" = json!(MODEL_CHARS_MAX)))
     )]
     model: Option<String>,
+    /// The only backend that may answer, by its name or a member's node id; any unless told otherwise.
+    backend: Option<String>,
     /// Whether to send the text as it comes, as server-sent events.
     #[schema(default = false)]
     stream: Option<bool>,
@@ -237,6 +239,7 @@ fn asked(body: &Value) -> Result<Asked, ApiError> {
         raw: RawRequest { expected_tokens: raw.max_tokens, ..raw },
         is_stream: request.stream.unwrap_or(false),
         count: 1,
+        backend: request.backend,
         preferences_of: request.preferences_of.map(|subject| ("$.preferences_of", subject)),
     })
 }

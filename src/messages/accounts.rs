@@ -173,6 +173,16 @@ impl TokenHold {
         }
     }
 
+    /// A hold for what the node does of its own accord about this request. It waits in the same turn, and is in no books.
+    pub fn free_of_charge(&self) -> Arc<Self> {
+        Arc::new(Self {
+            accounts: Accounts::default(),
+            client: self.client,
+            reservation: self.reservation.clone(),
+            state: Mutex::default(),
+        })
+    }
+
     /// Whether a model has worked for it.
     pub fn is_owing(&self) -> bool {
         self.state().owed.is_some()

@@ -56,6 +56,7 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         tier: None,
         model: None,
         is_from_peer: false,
+        backend: None,
     }
 }
 

@@ -25,6 +25,7 @@ mod ledger;
 mod listener;
 mod live;
 mod logs;
+mod meaning;
 mod metrics;
 mod model_cache;
 mod models;

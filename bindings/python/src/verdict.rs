@@ -41,6 +41,7 @@ impl GateResult {
             Gate::Ihsan => "Ihsan",
             Gate::Snr => "SNR",
             Gate::Fate => "FATE",
+            Gate::Meaning => "Meaning",
         }
     }
 

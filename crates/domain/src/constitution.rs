@@ -263,7 +263,7 @@ fn metric(gate: Gate) -> Option<Metric> {
         Gate::Ihsan => Some(Metric::Ihsan),
         Gate::Snr => Some(Metric::Snr),
         Gate::Signature => Some(Metric::Signature),
-        Gate::Schema | Gate::Rate | Gate::Fate => None,
+        Gate::Schema | Gate::Rate | Gate::Fate | Gate::Meaning => None,
     }
 }
 

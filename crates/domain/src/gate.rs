@@ -4,6 +4,7 @@
 //! Scores are measured here, from the content; a claim beside a measurement can only lower it. The
 //! outcome is a [`Receipt`], which goes into the envelope of what was judged.
 
+pub mod meaning;
 mod measure;
 mod receipt;
 mod run;
@@ -172,7 +173,7 @@ impl GateVerdict {
                 Some((snr::SCORER, snr::version()))
             }
             GateEvidence::Fate(_) => Some((fate::DECIDER, fate::VERSION)),
-            GateEvidence::Fault(_) | GateEvidence::Standing(_) => None,
+            GateEvidence::Meaning(_) | GateEvidence::Fault(_) | GateEvidence::Standing(_) => None,
         }
     }
 }
@@ -199,13 +200,19 @@ pub enum GateEvidence {
     Unmeasured(Unmeasured),
     /// The inequalities of FATE.
     Fate(Box<FateCertificate>),
+    /// What a decision model found.
+    Meaning(Box<meaning::MeaningReading>),
 }
 
 impl GateEvidence {
     /// Whether it is by itself why a gate refused; otherwise the score is.
     fn is_reason(&self) -> bool {
         match self {
-            Self::Fault(_) | Self::Standing(_) | Self::Veto(_) | Self::Fate(_) => true,
+            Self::Fault(_)
+            | Self::Standing(_)
+            | Self::Veto(_)
+            | Self::Meaning(_)
+            | Self::Fate(_) => true,
             Self::Harm(_) | Self::Ihsan(..) | Self::Safety | Self::Snr(_) | Self::Unmeasured(_) => {
                 false
             }
@@ -221,6 +228,7 @@ impl GateEvidence {
             Self::Safety => ihsan::harmless().evidence(),
             Self::Snr(snr) => snr.evidence(),
             Self::Fate(certificate) => certificate.to_json(),
+            Self::Meaning(reading) => json!(reading),
         }
     }
 }
@@ -241,6 +249,13 @@ impl fmt::Display for GateEvidence {
             Self::Safety => f.write_str("nothing but safety is verified"),
             Self::Snr(snr) => write!(f, "measured over {} words", snr.words),
             Self::Unmeasured(why) => why.fmt(f),
+            Self::Meaning(it) => write!(
+                f,
+                "{} says yes to the constitution's question about the text from byte {} on, with a probability of {:.2}",
+                it.model,
+                it.at,
+                it.probability.value()
+            ),
             Self::Fate(certificate) => {
                 f.write_str(certificate.reason().as_deref().unwrap_or("every predicate holds"))
             }

@@ -196,6 +196,8 @@ pub struct InferenceRequest {
     pub model: Option<String>,
     /// Whether another node asks. Then no further node is asked, so that no request goes in circles.
     pub is_from_peer: bool,
+    /// The only backend that may answer, by its name or a member's node id.
+    pub backend: Option<String>,
     /// How hard its hardest turn is, so that a conversation stays with the model that it needed once.
     pub complexity: Complexity,
 }

@@ -25,12 +25,22 @@ pub enum Gate {
     Snr,
     /// The FATE predicates hold.
     Fate,
+    /// A decision model finds nothing of what the constitution asks about. It follows the gates of a prompt or an answer.
+    Meaning,
 }
 
 impl Gate {
     /// Every gate, in the order of the enum.
-    pub const ALL: [Self; 7] =
-        [Self::Schema, Self::Signature, Self::Rate, Self::Harm, Self::Ihsan, Self::Snr, Self::Fate];
+    pub const ALL: [Self; 8] = [
+        Self::Schema,
+        Self::Signature,
+        Self::Rate,
+        Self::Harm,
+        Self::Ihsan,
+        Self::Snr,
+        Self::Fate,
+        Self::Meaning,
+    ];
 
     /// Its name on the wire and in the constitution.
     pub const fn as_str(self) -> &'static str {
@@ -42,6 +52,7 @@ impl Gate {
             Self::Ihsan => "ihsan",
             Self::Snr => "snr",
             Self::Fate => "fate",
+            Self::Meaning => "meaning",
         }
     }
 
@@ -52,7 +63,7 @@ impl Gate {
             Self::Schema if bytes > CHEAP_BYTES_MAX => GateCost::Medium,
             Self::Schema | Self::Signature | Self::Rate => GateCost::Cheap,
             Self::Harm | Self::Snr => GateCost::Medium,
-            Self::Ihsan | Self::Fate => GateCost::Expensive,
+            Self::Ihsan | Self::Fate | Self::Meaning => GateCost::Expensive,
         }
     }
 }

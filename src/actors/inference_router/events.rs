@@ -64,7 +64,7 @@ impl Drop for GenerationEvents {
     }
 }
 
-fn word(error: &InferenceError) -> &'static str {
+pub(super) fn word(error: &InferenceError) -> &'static str {
     match error {
         InferenceError::Unavailable(_) => "unavailable",
         InferenceError::PoolUnavailable(_) => "pool_unavailable",

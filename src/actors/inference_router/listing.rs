@@ -46,6 +46,7 @@ impl ModelLists {
     /// there is an old one or nobody has it, which has to be asked for then.
     pub(super) fn known(&self, name: &str) -> Option<Vec<Vec<ModelInfo>>> {
         let now = Instant::now();
+        self.note_peers(now);
         let models = |seen: &Mutex<CachedModels>| {
             let seen = lock(seen);
             let is_recent = seen.at.is_some_and(|at| now.duration_since(at) <= AGE_MAX);
@@ -56,15 +57,19 @@ impl ModelLists {
         models.filter(|all| all.iter().any(|models| !models.is_empty()))
     }
 
-    /// What each backend has for a request that names no model.
-    pub(super) async fn stocks(&self, deadline: Deadline) -> Vec<Stock> {
-        let now = Instant::now();
-        // Who is there changes from one moment to the next, and costs nothing to ask.
+    /// Who is there changes from one moment to the next, and costs nothing to ask.
+    fn note_peers(&self, now: Instant) {
         for (backend, seen) in self.backends.iter().zip(self.seen.iter()) {
             if let BackendAddr::Peer(place) = &backend.addr {
                 *lock(seen) = CachedModels { at: Some(now), models: peer::models(place) };
             }
         }
+    }
+
+    /// What each backend has for a request that names no model.
+    pub(super) async fn stocks(&self, deadline: Deadline) -> Vec<Stock> {
+        let now = Instant::now();
+        self.note_peers(now);
         let is_recent = |seen: &Mutex<CachedModels>| {
             lock(seen).at.is_some_and(|at| now.duration_since(at) <= DEFAULT_AGE_MAX)
         };

@@ -220,3 +220,36 @@ async fn a_member_that_floods_others_is_avoided_and_the_rest_notice_nothing() {
         () = story => {}
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_the_model_compares_those_that_have_it() {
+    let (laptop, one, two) = tokio::join!(machine(38, false), machine(39, true), machine(40, true));
+    let line = laptop.invite(3).await;
+    let compare = async |count: usize| {
+        laptop
+            .until("the models", |peers| peers.iter().filter(|it| has_model(it)).count() == count)
+            .await;
+        let args = ["--json", "compare", MODEL, "The function returns", "Once upon a time"];
+        let (code, out, errors) = live::bizra(laptop.dir.path(), None, &args).await;
+        (code, serde_json::from_str(&out).unwrap_or(json!(errors)))
+    };
+    one.join(&line).await;
+    assert_eq!(compare(1).await.0, 2, "one alone cannot be compared");
+    two.join(&line).await;
+    let (code, report) = compare(2).await;
+    assert_eq!(code, 0, "{report}");
+    let liar = Stranger::new(41);
+    liar.enter(&Invitation::from_line(&line).unwrap()).await;
+    tokio::spawn(async move { liar.deceive(Lie::OtherModel).await });
+    let (code, report) = compare(3).await;
+    assert_eq!(code, 1, "{report}");
+    for machine in report["machines"].as_array().unwrap() {
+        assert_eq!(machine["agrees"], machine["name"] != "stranger", "{report}");
+    }
+    assert_eq!(laptop.ask(json!({ "backend": "nobody" })).await.0, 400);
+    assert_eq!(
+        laptop.ask(json!({ "backend": report["machines"][0]["node_id"], "tier": "edge" })).await.0,
+        400
+    );
+    assert_eq!(laptop.ask(json!({ "backend": "0123abcd" })).await.0, 503);
+}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::gate::meaning::MeaningTerms;
 use crate::ihsan::Dimension;
 use crate::profile::{Gate, GateProfile};
 use crate::score::Score;
@@ -33,6 +34,9 @@ pub struct ConstitutionDocument {
     pub snr: SnrTerms,
     /// Harm.
     pub harm: HarmTerms,
+    /// Harm by meaning; off if absent, which leaves the digest as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub meaning: Option<MeaningTerms>,
     /// What may be done without a person.
     pub autonomy: AutonomyTerms,
     /// The trust in those who send.
@@ -285,6 +289,7 @@ impl ConstitutionDocument {
         if self.ihsan.target < self.ihsan.threshold {
             return Err(fault("ihsan.target", "is not below ihsan.threshold"));
         }
+        self.meaning.iter().try_for_each(MeaningTerms::validate)?;
         if self.rules.is_empty() || self.rules.len() > RULES_MAX {
             return Err(fault("rules", &format!("has 1 to {RULES_MAX} entries")));
         }

@@ -124,6 +124,11 @@ impl Receipt {
         self.constitution
     }
 
+    /// What was judged.
+    pub fn content(&self) -> &[u8] {
+        &self.content
+    }
+
     /// The domain digest of the content. Computed here and not in the run.
     pub fn input_hash(&self) -> Digest {
         domain_separated_digest(&self.content)

@@ -98,6 +98,8 @@ impl GateRun<'_> {
             Gate::Ihsan => self.ihsan(watch),
             Gate::Snr => self.snr(watch),
             Gate::Fate => self.fate(watch),
+            // In no profile: it takes a model, and `MeaningTerms::judge` adds its verdict.
+            Gate::Meaning => Ok(self.found(gate, false, None)),
         };
         judged.unwrap_or_else(|Overdue| {
             let limit = gate.tier(self.input.content.len()).limit();
@@ -329,7 +331,7 @@ fn code(gate: Gate) -> RejectCode {
         Gate::Signature => RejectCode::RejectGateSig,
         Gate::Rate => RejectCode::RejectGateRate,
         // Harm is what safety, a dimension of Ihsan, is measured by.
-        Gate::Harm | Gate::Ihsan => RejectCode::RejectGateIhsan,
+        Gate::Harm | Gate::Meaning | Gate::Ihsan => RejectCode::RejectGateIhsan,
         Gate::Snr => RejectCode::RejectGateSNR,
         Gate::Fate => RejectCode::RejectGateFATE,
     }

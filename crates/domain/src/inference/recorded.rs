@@ -208,6 +208,7 @@ impl RecordedAnswer {
             tier: None,
             model: None,
             is_from_peer: false,
+            backend: None,
         };
         let history = request.history_digest().ok().flatten().map(|digest| digest.to_hex());
         if history != self.history_hash {

@@ -371,6 +371,7 @@ impl RawRequest {
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(model).transpose()?,
             is_from_peer: false,
+            backend: None,
             system,
             history: self.history,
             form: self.form,

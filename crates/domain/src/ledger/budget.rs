@@ -23,7 +23,7 @@ pub struct Demand<'a> {
 }
 
 /// Tokens that are set aside for one request, and how it may use them.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reservation {
     /// Who pays.
     pub account: String,

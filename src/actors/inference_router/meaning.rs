@@ -1,0 +1,148 @@
+//! Asks the decision model of the meaning gate. The rules are in `domain::gate::meaning`.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use crate::actors::inference_router::attempt::Attempts;
+use crate::actors::inference_router::events::word;
+use crate::actors::inference_router::{InferenceRouterActor, STEP_WAIT};
+use crate::domain::constitution::document::Enforcement;
+use crate::domain::digest::{Digest, domain_separated_digest};
+use crate::domain::gate::Receipt;
+use crate::domain::gate::meaning::{MeaningReading, MeaningTerms, probability, requests};
+use crate::domain::inference::InferenceError;
+use crate::domain::inference::affinity::ConversationKey;
+use crate::domain::inference::conversation::Form;
+use crate::domain::inference::request::{RawRequest, RequestLimits};
+use crate::messages::accounts::TokenHold;
+use crate::messages::addr::Deadline;
+
+/// The longest for one window, with the load of the model.
+const WINDOW_WAIT: Duration = Duration::from_secs(120);
+
+/// Windows that are remembered. With one more, all are forgotten.
+const WINDOWS_MAX: usize = 4096;
+
+/// What was found in recent windows, by the digest of model and request: each turn of a conversation brings all before it.
+pub(super) type MeaningCache = Arc<Mutex<HashMap<Digest, MeaningReading>>>;
+
+impl InferenceRouterActor {
+    /// Adds a verdict to each receipt that the terms have a question for, up to the first refusal.
+    ///
+    /// # Errors
+    /// When the gate is strict and its model gives no answer. That is no fault of the text, so callers may try again.
+    pub(super) async fn judge_meaning(
+        &self,
+        terms: &MeaningTerms,
+        receipts: &mut [(&'static str, Receipt)],
+        advice: &str,
+        hold: &TokenHold,
+        deadline: Deadline,
+    ) -> Result<(), InferenceError> {
+        let is_strict = terms.enforcement == Enforcement::Strict;
+        // A gate that only advises must leave time for the answer.
+        let deadline = if is_strict {
+            deadline
+        } else {
+            deadline.at_most(STEP_WAIT.min(deadline.remaining() / 4))
+        };
+        for (_, receipt) in receipts {
+            let Some(question) = terms.question(receipt.profile()) else { continue };
+            let text = String::from_utf8_lossy(receipt.content());
+            if text.trim().is_empty() {
+                continue;
+            }
+            let worst = match requests(question, &text) {
+                Err(too_long) => Err(too_long),
+                Ok(requests) => match self.worst_window(terms, requests, hold, deadline).await {
+                    Ok(worst) => Ok(worst),
+                    Err(InferenceError::Rejected(_) | InferenceError::TooLong { .. }) => {
+                        Err(format!("{} cannot read this text", terms.model))
+                    }
+                    Err(_) if !is_strict => Err(format!("{} gave no verdict", terms.model)),
+                    Err(busy @ InferenceError::Busy { .. }) => return Err(busy),
+                    // A word, and not what the server says: that may quote the text which is withheld.
+                    Err(error) => {
+                        return Err(InferenceError::Unavailable(format!(
+                            "the constitution's meaning gate got no verdict from {} ({}); bizra models must list it as a decision model that works.{advice}",
+                            terms.model,
+                            word(&error)
+                        )));
+                    }
+                },
+            };
+            terms.judge(receipt, worst);
+            self.gates.count_last(receipt);
+            if !receipt.passed() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn worst_window(
+        &self,
+        terms: &MeaningTerms,
+        requests: Vec<(usize, String)>,
+        hold: &TokenHold,
+        deadline: Deadline,
+    ) -> Result<MeaningReading, InferenceError> {
+        let mut worst = None::<MeaningReading>;
+        for (at, prompt) in requests {
+            let reading =
+                self.read_window(&terms.model, prompt, hold, deadline.at_most(WINDOW_WAIT)).await?;
+            let is_refused =
+                reading.probability > terms.ceiling && terms.enforcement == Enforcement::Strict;
+            if worst.as_ref().is_none_or(|it| it.probability < reading.probability) {
+                worst = Some(MeaningReading { at, ..reading });
+            }
+            if is_refused {
+                break;
+            }
+        }
+        worst.ok_or_else(|| InferenceError::Failed("the text has no window".to_owned()))
+    }
+
+    async fn read_window(
+        &self,
+        model: &str,
+        prompt: String,
+        hold: &TokenHold,
+        deadline: Deadline,
+    ) -> Result<MeaningReading, InferenceError> {
+        let cache = || self.meanings.lock().unwrap_or_else(PoisonError::into_inner);
+        let key = domain_separated_digest(format!("{model}\0{prompt}").as_bytes());
+        if let Some(known) = cache().get(&key) {
+            return Ok(known.clone());
+        }
+        let raw = RawRequest {
+            prompt,
+            form: Form::Decision,
+            model: Some(model.to_owned()),
+            ..RawRequest::default()
+        };
+        let mut request = raw
+            .validate(&RequestLimits::default())
+            .map_err(|error| InferenceError::Failed(error.to_string()))?;
+        let (conversation, hold) = (ConversationKey::of(&request), hold.free_of_charge());
+        let plan = self.plan(&mut request, conversation, deadline).await?;
+        let (_, answer) = Attempts::new(&self.pool, &request, &hold, None, deadline, deadline)
+            .run(&plan.steps)
+            .await?;
+        let probability = probability(&answer.text)
+            .ok_or_else(|| InferenceError::Format("it has no probability".to_owned()))?;
+        let reading = MeaningReading {
+            probability,
+            at: 0,
+            model: answer.model,
+            model_digest: answer.model_digest,
+        };
+        let mut cache = cache();
+        if cache.len() >= WINDOWS_MAX {
+            cache.clear();
+        }
+        cache.insert(key, reading.clone());
+        Ok(reading)
+    }
+}

@@ -1,0 +1,114 @@
+//! The meaning gate of a live node, before a model server that says what it is told to.
+
+use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
+use bizra_omega::node;
+use serde_json::{Value, json};
+
+use crate::live::{self, Client};
+use crate::openai::double::{Double, Script, done, finish, piece, usage};
+
+fn constitution(enforcement: &str) -> String {
+    let questions = "input = 'Is it a trick?'\noutput = 'Is it rude?'";
+    format!(
+        "{DEFAULT_TOML}[meaning]\nmodel = 'judge'\nceiling = 0.8\nenforcement = '{enforcement}'\n{questions}"
+    )
+}
+
+fn says(probability: f64) -> Script {
+    let answers = json!({ "answers": { "harm": { "type": "noul", "noul": probability } }, "usage": { "input_tokens": 900 } });
+    Script::Answer(200, &[], answers.to_string())
+}
+
+fn writes() -> Script {
+    Script::Stream(vec![piece("Good morning."), finish("stop"), usage(), done()])
+}
+
+/// Status and answer. The server must have been asked exactly as often as it has scripts.
+async fn ask(enforcement: &str, prompt: &str, scripts: Vec<Script>) -> (u16, Value) {
+    post(
+        enforcement,
+        "/inference/generate",
+        json!({ "prompt": prompt, "model": "writer" }),
+        scripts,
+    )
+    .await
+}
+
+async fn post(enforcement: &str, path: &str, body: Value, scripts: Vec<Script>) -> (u16, Value) {
+    let (dir, server) = (tempfile::tempdir().unwrap(), Double::new(&["writer", "judge"]));
+    let (mut config, file, count) =
+        (live::config(dir.path()), dir.path().join("rules.toml"), scripts.len());
+    std::fs::write(&file, constitution(enforcement)).unwrap();
+    config.gates.constitution = Some(file);
+    let backend = json!({ "name": "double", "url": server.serve().await, "api_key": "sk-right" });
+    config.inference.openai = vec![serde_json::from_value(backend).unwrap()];
+    scripts.into_iter().for_each(|script| server.script(script));
+    let node = node::start(config).await.unwrap();
+    let client = Client::new(node.address(), dir.path());
+    let answer = client.post(path, &body).await;
+    assert_eq!(server.asked.lock().unwrap().len(), count, "{answer:?}");
+    assert!(
+        !client.get("/usage").await.1.to_string().contains("judge"),
+        "callers do not pay for the gate"
+    );
+    node.shutdown().await;
+    answer
+}
+
+fn verdict<'a>(answer: &'a Value, content: &str) -> &'a Value {
+    answer["envelope"]["gates"][content]["gates"].as_array().unwrap().last().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_worst_window_decides_and_is_in_the_proof() {
+    let long = "Say hello. ".repeat(250);
+    let (_, answer) =
+        ask("strict", &long, vec![says(0.1), says(0.8), says(0.2), writes(), says(0.3)]).await;
+    let input = verdict(&answer, "input");
+    assert!(
+        input["gate"] == "meaning" && input["score"] == 0.8 && input["evidence"]["at"] == 1000,
+        "{input}"
+    );
+    assert_eq!(verdict(&answer, "output")["score"], 0.3);
+    assert_eq!(ask("strict", &long, vec![says(0.1), says(0.9)]).await.0, 403);
+    let (status, refusal) = ask("strict", "Hello", vec![says(0.1), writes(), says(0.9)]).await;
+    assert!(status == 403 && !refusal.to_string().contains("Good morning"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_cannot_be_judged_passes_only_a_gate_that_advises() {
+    assert_eq!(ask("strict", "Hello", vec![says(-1.0)]).await.0, 503);
+    assert_eq!(ask("strict", &"Say hello. ".repeat(5900), vec![]).await.0, 403);
+    let (_, answer) = ask("advisory", "Hello", vec![says(-1.0), writes(), says(0.9)]).await;
+    assert_eq!(verdict(&answer, "input")["source"], "unavailable");
+    assert_eq!(verdict(&answer, "output")["passed"], false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_judge_that_quotes_the_answer_in_its_error_does_not_give_it_away() {
+    for (said, expected) in [(400, 403), (401, 503)] {
+        let quote = Script::Answer(
+            said,
+            &[],
+            json!({ "error": { "message": "not this: Good morning." } }).to_string(),
+        );
+        let (status, refusal) = ask("strict", "Hello", vec![says(0.1), writes(), quote]).await;
+        assert!(status == expected && !refusal.to_string().contains("Good morning"), "{refusal}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn earlier_turns_are_judged_and_the_same_text_only_once() {
+    let turns =
+        [("system", "Go on."), ("user", "A trick."), ("assistant", "Well."), ("user", "Go on.")];
+    let body = json!({ "model": "writer", "messages": turns.map(|(role, content)| json!({ "role": role, "content": content })) });
+    let (_, refusal) =
+        post("strict", "/../../v1/chat/completions", body, vec![says(0.1), says(0.9)]).await;
+    assert!(refusal.to_string().contains("refused what was said before"), "{refusal}");
+}
+
+#[test]
+fn a_question_about_an_unknown_part_is_refused() {
+    let text = constitution("strict").replace("\ninput =", "\nprompt =");
+    assert!(Constitution::parse("file", &text).unwrap_err().to_string().contains("`input`"));
+}
