@@ -129,7 +129,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_sentence_is_whole_in_one_window_wherever_it_stands(before in "[aé語]{0,2000}", after in "[aé語]{0,300}") {
+        fn a_sentence_is_whole_in_one_window_wherever_it_stands(before in "[a\u{e9}\u{8a9e}]{0,2000}", after in "[a\u{e9}\u{8a9e}]{0,300}") {
             let sentence = "x".repeat(OVERLAP_BYTES);
             let requests = requests("?", &format!("{before}{sentence}{after}")).unwrap();
             prop_assert!(requests.iter().any(|(_, request)| request.contains(&sentence)));
