@@ -1,9 +1,10 @@
 //! What 10,000 series cost. With `NAB` set to a checkout of the Numenta Anomaly Benchmark (MIT), also how the rule
-//! for the time to the first token does on its labelled server metrics, beside a fixed threshold.
+//! for the time to the first token does on its real series, beside three sigma and beside the best fixed threshold that
+//! finds as much. Every other series is for tuning.
 
 #![expect(clippy::print_stdout, reason = "it prints what it measured")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::time::Instant;
 
@@ -45,56 +46,93 @@ fn cost() {
     );
 }
 
+/// A series of the benchmark: its values, and for each the labelled window that it is in.
+struct LabelledSeries {
+    file: String,
+    values: Vec<f64>,
+    windows: Vec<Option<usize>>,
+}
+
+impl LabelledSeries {
+    fn read(root: &str, file: String, windows: &[[String; 2]]) -> Self {
+        let text = read_to_string(format!("{root}/data/{file}")).unwrap();
+        let window =
+            |at| windows.iter().position(|[from, to]| (&from[..19]..=&to[..19]).contains(&at));
+        let rows = text.lines().skip(1).filter_map(|line| line.split_once(','));
+        let (values, windows) =
+            rows.map(|(at, value)| (value.parse::<f64>().unwrap(), window(at))).unzip();
+        Self { file, values, windows }
+    }
+
+    /// The benchmark lets detectors learn from the first 15 %.
+    fn learned(&self) -> &[f64] {
+        &self.values[..self.values.len() * 15 / 100]
+    }
+
+    fn hunter(&self) -> Vec<bool> {
+        let mut detector = Detector::default();
+        let judge = |value: &f64| {
+            detector.observe(Signal::FirstToken.rule(), *value, 1.0);
+            detector.is_alarmed()
+        };
+        self.values.iter().map(judge).collect()
+    }
+
+    fn above(&self, sigmas: f64, looks: usize) -> Vec<bool> {
+        let count = self.learned().len() as f64;
+        let mean = self.learned().iter().sum::<f64>() / count;
+        let squares = self.learned().iter().map(|it| (it - mean).powi(2)).sum::<f64>();
+        let (limit, mut run) = (mean + sigmas * (squares / count).sqrt(), 0);
+        let judge = |value: &f64| {
+            run = if *value > limit { run + 1 } else { 0 };
+            run >= looks
+        };
+        self.values.iter().map(judge).collect()
+    }
+}
+
+/// Windows found and false alarms. All rules have the same cool-down.
+fn score(all: &[&LabelledSeries], rule: impl Fn(&LabelledSeries) -> Vec<bool>) -> (usize, usize) {
+    all.iter().fold((0, 0), |(found, wrong), series| {
+        let alarms = rule(series);
+        let begins = |at: &usize| alarms[*at] && !alarms[at - 60..*at].contains(&true);
+        let begun = (series.learned().len()..alarms.len()).filter(begins);
+        let windows: Vec<_> = begun.map(|at| series.windows[at]).collect();
+        (
+            found + BTreeSet::from_iter(windows.iter().flatten()).len(),
+            wrong + windows.iter().filter(|it| it.is_none()).count(),
+        )
+    })
+}
+
+fn compare(name: &str, all: &[&LabelledSeries]) {
+    let windows = |it: &&LabelledSeries| BTreeSet::from_iter(it.windows.iter().flatten()).len();
+    let (found, wrong) = score(all, LabelledSeries::hunter);
+    println!("{name}: {} series, {} anomalies", all.len(), all.iter().map(windows).sum::<usize>());
+    println!("  the hunter: {found} found, {wrong} false alarms");
+    // The threshold is chosen with hindsight, on the very series that it is scored on.
+    let thresholds =
+        (2..=40).flat_map(|it| (1..=24).map(move |looks| (f64::from(it) / 2.0, looks)));
+    let scored = thresholds.map(|rule| (rule, score(all, |it| it.above(rule.0, rule.1))));
+    let scored: Vec<_> = scored.collect();
+    let best = scored.iter().filter(|(_, it)| it.0 >= found).min_by_key(|(_, it)| it.1);
+    let plain = scored.iter().filter(|(rule, _)| *rule == (3.0, 2));
+    for ((sigmas, looks), (found, wrong)) in plain.chain(best) {
+        println!("  above {sigmas} sigma {looks} times: {found} found, {wrong} false alarms");
+    }
+}
+
 fn labelled(root: &str) {
     let windows = read_to_string(format!("{root}/labels/combined_windows.json")).unwrap();
     let windows: BTreeMap<String, Vec<[String; 2]>> = serde_json::from_str(&windows).unwrap();
-    // Windows found and false alarms of each.
-    let (mut all, mut counts) = (0, [(0, 0); 3]);
-    for (file, windows) in windows.iter().filter(|(file, _)| file.starts_with("realAWSCloudwatch"))
-    {
-        let text = read_to_string(format!("{root}/data/{file}")).unwrap();
-        let rows = text.lines().skip(1).filter_map(|line| line.split_once(','));
-        let (times, values): (Vec<_>, Vec<f64>) =
-            rows.map(|(at, value)| (at, value.parse::<f64>().unwrap())).unzip();
-        // The benchmark lets detectors learn from the first 15 %.
-        let learned = &values[..values.len() * 15 / 100];
-        let mean = learned.iter().sum::<f64>() / learned.len() as f64;
-        let limit = mean
-            + 3.0
-                * (learned.iter().map(|it| (it - mean).powi(2)).sum::<f64>()
-                    / learned.len() as f64)
-                    .sqrt();
-        let above = |looks: usize| {
-            (0..values.len())
-                .map(|at| values[at.saturating_sub(looks - 1)..=at].iter().all(|it| *it > limit))
-                .collect()
-        };
-        let mut detector = Detector::default();
-        let own = values.iter().map(|value| {
-            detector.observe(Signal::FirstToken.rule(), *value, 1.0);
-            detector.is_alarmed()
-        });
-        all += windows.len();
-        for (alarms, (found, wrong)) in
-            [own.collect::<Vec<_>>(), above(1), above(2)].iter().zip(&mut counts)
-        {
-            // All with the same cool-down.
-            let begins = |at: &usize| alarms[*at] && !alarms[at - 60..*at].contains(&true);
-            let begun: Vec<_> =
-                (learned.len()..values.len()).filter(begins).map(|at| times[at]).collect();
-            let holds =
-                |[from, to]: &[String; 2], at: &str| (&from[..19]..=&to[..19]).contains(&at);
-            *found +=
-                windows.iter().filter(|window| begun.iter().any(|at| holds(window, at))).count();
-            *wrong +=
-                begun.iter().filter(|at| !windows.iter().any(|window| holds(window, at))).count();
-        }
-    }
-    for (name, (found, wrong)) in
-        ["the hunter", "above 3 sigma", "above 3 sigma twice"].iter().zip(counts)
-    {
-        println!("{name}: {found} of {all} anomalies, {wrong} false alarms");
-    }
+    let real = windows.into_iter().filter(|(file, _)| file.starts_with("real"));
+    let all: Vec<_> = real.map(|(file, it)| LabelledSeries::read(root, file, &it)).collect();
+    let is_server = |it: &&LabelledSeries| it.file.starts_with("realAWSCloudwatch");
+    let held_out = || all.iter().skip(1).step_by(2);
+    compare("for tuning", &Vec::from_iter(all.iter().step_by(2)));
+    compare("held out", &Vec::from_iter(held_out()));
+    compare("servers, held out", &Vec::from_iter(held_out().filter(is_server)));
+    compare("servers, all", &Vec::from_iter(all.iter().filter(is_server)));
 }
 
 fn main() {

@@ -1,9 +1,11 @@
 //! Whether one series is as usual. Time is counted in looks, which a node takes every ten seconds.
 //!
 //! Each rule turns a reading into evidence for or against, which is summed between 0 and a cap (CUSUM; Page, 1954).
-//! An alarm begins when the sum reaches 1 and ends when it is back at 0, so it does not flap.
+//! An alarm begins when the sum reaches 1 and ends when it is back at 0, so it does not flap. A level that
+//! has left its range before must leave it for longer or further: regular bursts are part of what is usual.
 
 use std::collections::VecDeque;
+use std::mem::take;
 
 /// Readings before a level is judged.
 const WARM_UP: u32 = 30;
@@ -16,6 +18,12 @@ const FADE: f64 = 0.98;
 const LEARN: f64 = 0.001;
 /// Looks with steady traffic after which its end is news.
 const STEADY_LOOKS: u32 = 60;
+/// By how much the evidence against a level must exceed that of its earlier excursions.
+const HABIT_MARGIN: f64 = 1.5;
+/// What an excursion is still worth one look later: half after two hours.
+const HABIT_FADE: f64 = 0.999;
+/// The most evidence that is ever asked for, so that what lasts is told ten minutes late at most.
+const HABIT_MAX: f64 = 10.0;
 
 /// How a series is judged.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -44,6 +52,9 @@ pub enum DetectorRule {
 #[derive(Debug, Default)]
 pub struct Detector {
     evidence: f64,
+    /// The most evidence since it was last 0, and what earlier excursions make an alarm need.
+    peak: f64,
+    habit: f64,
     is_alarmed: bool,
     looks: u32,
     history: VecDeque<f32>,
@@ -86,14 +97,20 @@ impl Detector {
             }
             DetectorRule::Silence(least) => self.silence(least, value),
         };
-        self.evidence = (self.evidence + step).clamp(0.0, 2.0);
-        self.is_alarmed = self.evidence >= 1.0 || self.is_alarmed && self.evidence > 0.0;
+        let needed = self.habit.max(1.0);
+        self.evidence = (self.evidence + step).clamp(0.0, needed + 1.0);
+        self.is_alarmed = self.evidence >= needed || self.is_alarmed && self.evidence > 0.0;
     }
 
-    /// `excess` is 1 at the limit. Just beyond it six looks make an alarm, far beyond it two.
+    /// `excess` is 1 at the limit. Just beyond it six looks make an alarm, far beyond it three: one short stall of
+    /// the machine can fall into two.
     fn level(&mut self, value: f64, tenths: usize, excess: impl Fn(f64) -> f64) -> f64 {
         let excess = excess(self.usual);
         self.value = value;
+        (self.peak, self.habit) = (self.peak.max(self.evidence), self.habit * HABIT_FADE);
+        if self.evidence == 0.0 {
+            self.habit = self.habit.max(HABIT_MARGIN * take(&mut self.peak)).min(HABIT_MAX);
+        }
         if self.looks.is_multiple_of((self.looks / HISTORY as u32).clamp(1, STRIDE_MAX)) {
             if self.history.len() == HISTORY {
                 self.history.pop_front();
@@ -105,7 +122,7 @@ impl Detector {
                 (*older.select_nth_unstable_by(count * tenths / 10, f32::total_cmp).1).into();
         }
         if self.looks > WARM_UP && excess > 1.0 {
-            (1.0 + excess.log2().min(2.0)) / 6.0
+            ((1.0 + excess.log2()) / 6.0).min(0.4)
         } else {
             -1.0 / 6.0
         }

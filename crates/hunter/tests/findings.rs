@@ -105,6 +105,35 @@ fn shifts_spikes_drifts_bursts_and_silence_are_found_once_and_resolve() {
     }
 }
 
+/// The looks at which findings begin, if a first token takes ten times as long at those that are `slow`.
+fn begun(looks: u64, is_slow: impl Fn(u64) -> bool) -> Vec<u64> {
+    let mut hunter = Hunter::new(1, Vec::new());
+    let seconds = |look| if is_slow(look) { 4.0 } else { 0.4 };
+    let look = |at| hunter.look(at, vec![Reading::new(Signal::FirstToken, "edge", seconds(at))]);
+    (0..looks).flat_map(look).filter(|it| !it.is_closed).map(|it| it.since_ms).collect()
+}
+
+#[test]
+fn a_stall_that_falls_into_two_looks_is_no_finding() {
+    assert_eq!(begun(200, |look| (100..102).contains(&look)), [0; 0]);
+    assert_eq!(begun(200, |look| (100..103).contains(&look)), [102]);
+}
+
+#[test]
+fn a_regular_burst_is_told_once_and_hides_neither_what_lasts_nor_the_next_day() {
+    let is_burst = |look| look < DAY && look % HOUR >= HOUR - 4;
+    assert_eq!(begun(DAY, is_burst), [HOUR - 2]);
+    let lasting = begun(DAY, |look| is_burst(look) || look >= DAY - 100);
+    assert!(matches!(lasting[..], [_, at] if at < DAY - 90), "{lasting:?}");
+    assert_eq!(begun(2 * DAY, |look| is_burst(look) || look >= 2 * DAY - 3).len(), 2);
+}
+
+#[test]
+fn ever_longer_bursts_teach_no_more_than_minutes_of_patience() {
+    let is_slow = |look| look > DAY && look % HOUR < 26;
+    assert_eq!(begun(2 * DAY, is_slow).len(), 24);
+}
+
 #[test]
 fn what_flaps_is_told_once_and_a_silence_holds_until_its_time() {
     let mut hunter = Hunter::new(1, Vec::new());
