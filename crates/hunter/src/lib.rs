@@ -39,6 +39,8 @@ pub struct Reading {
     pub signal: Signal,
     /// Of whom: an actor, backend, account or member; empty for the whole node.
     pub subject: String,
+    /// What people call the subject, if not the same. It may change, and the series stays.
+    pub name: Option<String>,
     /// In the signal's unit.
     pub value: f64,
     /// For a share: among how many.
@@ -50,7 +52,7 @@ pub struct Reading {
 impl Reading {
     /// One that is no share and has no note.
     pub fn new(signal: Signal, subject: impl Into<String>, value: f64) -> Self {
-        Self { signal, subject: subject.into(), value, total: 1.0, note: None }
+        Self { signal, subject: subject.into(), name: None, value, total: 1.0, note: None }
     }
 }
 
@@ -63,7 +65,7 @@ pub struct Finding {
     pub group: u32,
     /// The kind of series.
     pub signal: Signal,
-    /// Whose series; empty for the whole node.
+    /// Whose series: of a member, its id; empty for the whole node.
     pub subject: String,
     /// How soon somebody should look.
     pub severity: FindingSeverity,
@@ -114,6 +116,7 @@ struct Series {
     detector: Detector,
     recent: VecDeque<EvidencePoint>,
     last_look: u64,
+    name: Option<String>,
     note: Option<String>,
 }
 
@@ -203,14 +206,14 @@ impl Hunter {
             return;
         }
         self.timeline.note(at_ms, self.every_ms, &reading);
-        let Reading { signal, subject, value, total, note } = reading;
+        let Reading { signal, subject, name, value, total, note } = reading;
         let series = all.entry(subject).or_default();
         series.detector.observe(signal.rule(), value, total);
         if series.recent.len() == EVIDENCE_MAX {
             series.recent.pop_front();
         }
         series.recent.push_back(EvidencePoint { at_ms, value: (value / total) as f32 });
-        (series.last_look, series.note) = (self.looks, note);
+        (series.last_look, series.name, series.note) = (self.looks, name, note);
     }
 
     /// Resolves findings, takes up those that come back, and ends silences.
@@ -273,10 +276,10 @@ impl Series {
         subject: &str,
         since_ms: u64,
     ) -> Finding {
-        let terms = signal.terms();
+        let (terms, name) = (signal.terms(), self.name.as_deref().unwrap_or(subject));
         let [summary, innocent, remedy] = terms.words.map(|text| {
             let [value, usual] = [self.detector.value, self.detector.usual].map(terms.unit);
-            text.replace("{value}", &value).replace("{usual}", &usual).replace("{subject}", subject)
+            text.replace("{value}", &value).replace("{usual}", &usual).replace("{subject}", name)
         });
         Finding {
             id,

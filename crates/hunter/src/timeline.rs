@@ -35,7 +35,8 @@ struct Trouble {
 pub(crate) struct Timeline(VecDeque<Trouble>);
 
 /// What went wrong, if anything did.
-fn sentence(Reading { signal, subject, value, note, .. }: &Reading) -> Option<String> {
+fn sentence(Reading { signal, subject, name, value, note, .. }: &Reading) -> Option<String> {
+    let subject = name.as_ref().unwrap_or(subject);
     let times = || if *value == 1.0 { "once".to_owned() } else { format!("{value} times") };
     let sentence = match signal {
         _ if *value < 1.0 => return None,

@@ -149,6 +149,18 @@ fn what_flaps_is_told_once_and_a_silence_holds_until_its_time() {
 }
 
 #[test]
+fn a_member_that_renames_itself_keeps_its_series_and_its_finding() {
+    let mut hunter = Hunter::new(1, Vec::new());
+    let takes = |look| Reading {
+        name: Some(format!("laptop-{look}")),
+        ..Reading::new(Signal::TakesMore, "id", 20.0)
+    };
+    let news: Vec<_> = (0..100).flat_map(|look| hunter.look(look, vec![takes(look)])).collect();
+    assert_eq!((news.len(), hunter.series(), &*news[0].subject), (1, 1, "id"));
+    assert!(news[0].summary.starts_with("laptop-2 has models"), "{}", news[0].summary);
+}
+
+#[test]
 fn nonsense_and_endless_subjects_are_counted_and_hide_nothing() {
     let mut hunter = Hunter::new(1, Vec::new());
     let nonsense = [f64::NAN, f64::INFINITY, -1.0].map(|it| Reading::new(Signal::Clock, "a", it));

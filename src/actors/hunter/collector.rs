@@ -67,8 +67,8 @@ async fn scrape(metrics: Metrics) -> MetricSamples {
     run_blocking(move || MetricSamples::parse(&metrics.encode().unwrap_or_default())).await
 }
 
-fn named(name: &str, node_id: &str) -> String {
-    format!("{name} ({node_id:.8})")
+fn named(name: &str, node_id: &str) -> Option<String> {
+    Some(format!("{name} ({node_id:.8})"))
 }
 
 fn account(peer: &Peer) -> Option<String> {
@@ -111,14 +111,17 @@ impl Collector {
             look.members(&network, self.network.as_ref().unwrap_or(&network), &balances);
             self.network = Some(network);
         }
-        // People know members by their names.
+        // A member chooses its name, so only its id tells its series apart.
         for peer in self.network.iter().flat_map(|it| &it.peers) {
-            let aliases = [account(peer), peer.backend.clone()];
+            let aliases = [account(peer), peer.backend.clone(), Some(peer.node_id.clone())];
             let own = look
                 .readings
                 .iter_mut()
                 .filter(|it| aliases.iter().flatten().any(|alias| *alias == it.subject));
-            own.for_each(|reading| reading.subject = named(&peer.name, &peer.node_id));
+            for reading in own {
+                reading.subject.clone_from(&peer.node_id);
+                reading.name = named(&peer.name, &peer.node_id);
+            }
         }
         look.readings
     }
@@ -321,7 +324,8 @@ impl<'a> Look<'a> {
         let present = chain.validators.iter().filter(|it| it.height.is_some()).count();
         self.read(Signal::NoQuorum, "", chain.is_federated() && present < chain.quorum);
         for it in &chain.validators {
-            self.read(Signal::Equivocation, &named(&it.name, &it.node_id), it.evidence.is_some());
+            self.read(Signal::Equivocation, &it.node_id, it.evidence.is_some()).name =
+                named(&it.name, &it.node_id);
         }
     }
 
@@ -331,11 +335,11 @@ impl<'a> Look<'a> {
             [&[][..], &DECLINES].map(|it| self.counts("inference_attempts_total", "backend", it));
         let sent = self.counts("ledger_requests_total", "account", &[]);
         for peer in &now.peers {
-            let name = &named(&peer.name, &peer.node_id);
-            self.read(Signal::MemberAway, name, peer.state != "alive").note.clone_from(&peer.note);
+            let id = &peer.node_id;
+            self.read(Signal::MemberAway, id, peer.state != "alive").note.clone_from(&peer.note);
             self.read(
                 Signal::Clock,
-                name,
+                id,
                 peer.clock_ahead_ms.unwrap_or_default().unsigned_abs() as f64 / 1000.0,
             );
             // One or two happen to honest members.
@@ -347,22 +351,21 @@ impl<'a> Look<'a> {
             let is_found_out = foreign > 0.0 && peer.trouble == Some(PeerTrouble::Distrusted);
             let counted =
                 format!("{} of {} that were checked", peer.foreign_answers, peer.checked_answers);
-            self.read(Signal::ForeignAnswers, name, if is_found_out { 1.0 } else { foreign })
-                .note = Some(counted);
+            self.read(Signal::ForeignAnswers, id, if is_found_out { 1.0 } else { foreign }).note =
+                Some(counted);
             if let Some(backend) = peer
                 .backend
                 .as_ref()
                 .filter(|_| account(peer).is_some_and(|it| of(&sent, &it) > 0.0))
             {
-                self.read(Signal::Declines, name, of(&declined, backend)).total =
-                    of(&asked, backend);
+                self.read(Signal::Declines, id, of(&declined, backend)).total = of(&asked, backend);
             }
             // A laptop without a model is what a federation is for.
             if let Some(it) =
                 balances.iter().find(|it| it.node_id == peer.node_id && !peer.models.is_empty())
             {
                 let took = it.took + it.unsigned;
-                self.read(Signal::TakesMore, name, took as f64 / it.gave.max(GIVEN_MIN) as f64)
+                self.read(Signal::TakesMore, id, took as f64 / it.gave.max(GIVEN_MIN) as f64)
                     .note = Some(format!("{took} taken, {} given", it.gave));
             }
         }

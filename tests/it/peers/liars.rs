@@ -165,7 +165,7 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
     assert!(liar["note"].as_str().unwrap().contains("bizra forgive"), "{liar}");
     assert_eq!(liar["score"], 0.0, "{liar}");
     let finding = crate::hunter::found(&host.client, "foreign_answers", async || ()).await;
-    assert!(finding["subject"].as_str().unwrap().contains(&ids[2][..8]), "{finding}");
+    assert_eq!(finding["subject"], ids[2], "{finding}");
     let (_, status) = honest.client.get("/federation/status").await;
     let honest_id = status["node_id"].as_str().unwrap().to_owned();
     let is_checked = |peers: &[Value]| {
