@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::routing::{get, post};
+use bizra_omega::actors::hunter;
 use bizra_omega::adapters::store::Store;
 use bizra_omega::config::Config;
 use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId};
@@ -20,7 +21,7 @@ use bizra_omega::domain::ledger::{Demand, KeyTerms, LOCAL, Usage};
 use bizra_omega::domain::rate::ClientAddr;
 use bizra_omega::domain::tlog::Tree;
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::messages::event::{Event, Events, InferenceEvent, Topic};
+use bizra_omega::messages::event::{ConsensusEvent, Event, Events, InferenceEvent};
 use bizra_omega::messages::handles::Handles;
 use bizra_omega::{clock, node};
 use futures_util::future::join_all;
@@ -241,18 +242,20 @@ async fn main() {
     is_chosen("log").then(log);
 }
 
-/// What an event costs its source, alone and with a subscriber that lags as far as it can, as the hunter may.
+/// What an event costs its source beside the hunter's subscriptions, which lag as far as they can.
 fn events() {
-    for subscribers in [0, 1] {
-        let events = Events::new(Default::default());
-        let _held: Vec<_> = (0..subscribers).map(|_| events.subscribe(Topic::Inference)).collect();
-        let publish = |_| {
-            events.publish(black_box(Event::Inference(InferenceEvent::Began {
-                request_id: String::new(),
-            })))
-        };
+    let events = Events::new(Default::default());
+    let _held = hunter::TOPICS.map(|topic| events.subscribe(topic));
+    let measure = |name: &str, event: fn() -> Event| {
+        let publish = |_| events.publish(black_box(event()));
         let nanoseconds =
             median((0..999).map(|_| microseconds(|| (0..1000).for_each(publish))).collect());
-        println!("an event with {subscribers} subscribers: {nanoseconds:.0} ns");
-    }
+        println!("{name}: {nanoseconds:.0} ns");
+    };
+    measure("an event of a prompt, which the hunter does not take", || {
+        Event::Inference(InferenceEvent::Began { request_id: String::new() })
+    });
+    measure("an event that it takes", || {
+        Event::Consensus(ConsensusEvent::Block { height: 1, round: 0 })
+    });
 }

@@ -16,7 +16,7 @@ use crate::actor::{Actor, Failure, MessageContext, run_blocking};
 use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
 use crate::adapters::webhook::Webhook;
 use crate::clock;
-use crate::messages::event::{Event, FindingEvent};
+use crate::messages::event::{Event, FindingEvent, Topic};
 use crate::messages::hunter::{FindingList, HunterMsg};
 
 use collector::Collector;
@@ -27,6 +27,8 @@ mod scrape;
 
 /// The actor's name.
 pub const NAME: &str = "hunter";
+/// What it subscribes to. No prompt publishes any of these.
+pub const TOPICS: [Topic; 3] = [Topic::Actors, Topic::Consensus, Topic::Patterns];
 
 const ROW: &str = "findings";
 /// Posts that wait for a webhook that is down, and how often each is tried.

@@ -1,7 +1,7 @@
 //! What happens in the node, for whoever wants to know. Calls go down the tree, events go up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prometheus_client::metrics::counter::Counter;
 use serde::{Serialize, Serializer};
@@ -413,9 +413,24 @@ struct EventsInner {
 #[derive(Debug)]
 struct Channel {
     told: broadcast::Sender<TopicEvent>,
-    /// The number of the last one. Held while one is sent, so that numbers come in order.
-    last: Mutex<u64>,
+    /// Held while one is sent, so that numbers come in order.
+    state: Mutex<ChannelState>,
     has_publisher: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct ChannelState {
+    /// The number of the last event.
+    last: u64,
+    /// From a subscription until an event finds nobody. Asking the channel would take a second lock.
+    is_followed: bool,
+}
+
+impl Channel {
+    fn state(&self) -> MutexGuard<'_, ChannelState> {
+        // It is whole whoever panicked while it was held.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Events {
@@ -423,7 +438,7 @@ impl Events {
     pub fn new(missed: Counter) -> Self {
         let channel = |_| Channel {
             told: broadcast::channel(BEHIND_MAX).0,
-            last: Mutex::new(0),
+            state: Mutex::default(),
             has_publisher: AtomicBool::new(false),
         };
         Self(Arc::new(EventsInner { topics: Topic::ALL.iter().map(channel).collect(), missed }))
@@ -431,18 +446,22 @@ impl Events {
 
     /// Tells every subscriber, if there are any, of what happens now.
     pub fn publish(&self, event: Event) {
-        self.publish_of(clock::shown_ms(), event);
+        self.send(clock::shown_ms, event);
     }
 
     /// Tells every subscriber, if there are any, of what happened at `at_ms` (since the Unix epoch).
     pub fn publish_of(&self, at_ms: u64, event: Event) {
+        self.send(|| at_ms, event);
+    }
+
+    /// Most events have no subscriber, and then not even the clock is read.
+    fn send(&self, at_ms: impl FnOnce() -> u64, event: Event) {
         let channel = self.channel(event.topic());
-        // A number is whole whoever panicked while it was held.
-        let mut last = channel.last.lock().unwrap_or_else(PoisonError::into_inner);
-        *last += 1;
-        if channel.told.receiver_count() > 0 {
-            // Fails only when nobody listens any more.
-            let _ = channel.told.send(TopicEvent { seq: *last, at_ms, event });
+        let mut state = channel.state();
+        state.last += 1;
+        if state.is_followed {
+            let told = TopicEvent { seq: state.last, at_ms: at_ms(), event };
+            state.is_followed = channel.told.send(told).is_ok();
         }
     }
 
@@ -456,6 +475,8 @@ impl Events {
     /// Events of one topic from now on, whether or not anything publishes any yet.
     pub fn subscribe(&self, topic: Topic) -> Subscription {
         let receiver = self.channel(topic).told.subscribe();
+        // Only now, or an event in between would find nobody and take it back.
+        self.channel(topic).state().is_followed = true;
         Subscription { receiver, missed: self.0.missed.clone() }
     }
 

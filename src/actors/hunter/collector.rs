@@ -10,6 +10,7 @@ use tokio::task::unconstrained;
 use tokio::time::Instant;
 
 use crate::actor::run_blocking;
+use crate::actors::hunter::TOPICS;
 use crate::actors::hunter::scrape::{MetricSamples, label};
 use crate::adapters::process;
 use crate::clock;
@@ -20,7 +21,7 @@ use crate::messages::addr::{Addr, Deadline};
 use crate::messages::consensus::{ChainStatus, ConsensusMsg};
 use crate::messages::event::{
     ActorChange, BEHIND_MAX, ConsensusEvent, Event, Events, PatternEvent, Subscription,
-    SubscriptionItem, Topic,
+    SubscriptionItem,
 };
 use crate::messages::gossip::GossipMsg;
 use crate::messages::ledger::{LedgerMsg, MemberBalance};
@@ -54,7 +55,7 @@ pub struct HunterSources {
 /// Remembers the last look, to tell what has changed.
 pub(super) struct Collector {
     sources: HunterSources,
-    subscriptions: [Subscription; 3],
+    subscriptions: [Subscription; TOPICS.len()],
     pub(super) missed_events: u64,
     samples: MetricSamples,
     network: Option<NetworkView>,
@@ -78,8 +79,7 @@ fn account(peer: &Peer) -> Option<String> {
 impl Collector {
     pub(super) async fn new(sources: HunterSources) -> Self {
         Self {
-            subscriptions: [Topic::Actors, Topic::Consensus, Topic::Patterns]
-                .map(|it| sources.events.subscribe(it)),
+            subscriptions: TOPICS.map(|it| sources.events.subscribe(it)),
             missed_events: 0,
             samples: scrape(sources.metrics.clone()).await,
             network: None,

@@ -40,6 +40,19 @@ async fn events_are_counted_by_topic_also_while_nobody_listens() {
 }
 
 #[tokio::test]
+async fn a_topic_that_everybody_left_reads_no_clock_and_can_be_followed_again() {
+    let events = events();
+    drop(events.subscribe(Topic::Envelopes));
+    events.publish(made(1));
+    events.send(|| panic!("nobody needs the time"), made(2));
+    let mut again = events.subscribe(Topic::Envelopes);
+    events.publish_of(7, made(3));
+    drop(events);
+    let told = TopicEvent { seq: 3, at_ms: 7, event: made(3) };
+    assert_eq!(again.next().await, Some(SubscriptionItem::Event(told)));
+}
+
+#[tokio::test]
 async fn a_slow_reader_holds_nobody_up_and_hears_what_it_missed() {
     let missed = Counter::default();
     let events = Events::new(missed.clone());
