@@ -42,6 +42,7 @@ fn ordinary(look: u64, random: &mut StdRng) -> Vec<Reading> {
     };
     readings.push(Reading::new(Signal::Memory, "engine", 1e9 * (1.0 + 0.2 * load) * noise(0.01)));
     if total > 0.0 {
+        readings.push(Reading::new(Signal::Flood, "all", total));
         readings.push(Reading::new(
             Signal::FirstToken,
             "edge",

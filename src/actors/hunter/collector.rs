@@ -254,9 +254,14 @@ impl<'a> Look<'a> {
         self.read(Signal::Silence, "", prompts.values().sum::<f64>());
         self.read(Signal::Refusals, "", of(&prompts, "refused")).total = prompts.values().sum();
         let abandoned = self.counts("ledger_requests_total", "account", &["abandoned"]);
-        for (account, count) in
-            self.counts("ledger_requests_total", "account", &[]).into_iter().filter(|it| it.1 > 0.0)
-        {
+        let mut asked = self.counts("ledger_requests_total", "account", &[]);
+        asked.retain(|_, count| *count > 0.0);
+        // A new key has no usual rate yet, and each of many keys may stay below its own.
+        if let Some((busiest, _)) = asked.iter().max_by(|a, b| a.1.total_cmp(b.1)) {
+            self.read(Signal::Flood, "All callers", asked.values().sum::<f64>()).note =
+                Some(format!("{busiest} sent the most"));
+        }
+        for (account, count) in asked {
             self.read(Signal::Flood, account, count);
             self.read(Signal::Abandoned, account, of(&abandoned, account)).total = count;
         }
@@ -369,5 +374,33 @@ impl<'a> Look<'a> {
                     .note = Some(format!("{took} taken, {} given", it.gave));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bizra_hunter::Hunter;
+
+    use super::*;
+
+    #[test]
+    fn a_key_that_floods_from_its_first_request_on_is_named() {
+        let samples = |look: u64| {
+            let line = |account, count| {
+                format!("bizra_ledger_requests_total{{account=\"{account}\"}} {count}\n")
+            };
+            MetricSamples::parse(
+                &(line("ann", 3 * look) + &line("new", 500 * look.saturating_sub(50))),
+            )
+        };
+        let mut hunter = Hunter::new(1, Vec::new());
+        for at in 1..60 {
+            let (now, before) = (&samples(at), &samples(at - 1));
+            let mut look = Look { now, before, readings: Vec::new() };
+            look.requests();
+            hunter.look(at, look.readings);
+        }
+        let [finding] = hunter.findings() else { panic!("{:?}", hunter.findings()) };
+        assert!(finding.summary.ends_with("(new sent the most)"), "{finding:?}");
     }
 }

@@ -83,6 +83,7 @@ async fn every_family_moves_when_what_it_counts_happens() {
     let text = house.text(OPEN_METRICS).await.1;
     shipped_files_ask_for_what_there_is(&[&text, &of_an_actor, &on_a_full_disk]);
     let collector = include_str!("../../../src/actors/hunter/collector.rs");
+    let collector = collector.split("#[cfg(test)]").next().unwrap();
     for name in
         collector.split('"').skip(1).step_by(2).filter(|it| it.contains('_') && !it.contains('{'))
     {
