@@ -128,7 +128,8 @@ impl Detector {
         }
     }
 
-    /// The logarithm of the likelihood ratio. No single look makes an alarm: a deployment is over by the next.
+    /// The logarithm of the likelihood ratio. It makes an alarm at the seventh look at the earliest: a deployment
+    /// opens a backend's breaker for half a minute, and is over by then.
     fn share(&mut self, least: f64, bad: f64, total: f64) -> f64 {
         let usual = self.usual.clamp(least / 8.0, 0.2);
         let alarming = least.max(4.0 * usual);
@@ -136,7 +137,11 @@ impl Detector {
             bad * (alarming / usual).ln() + (total - bad) * ((1.0 - alarming) / (1.0 - usual)).ln();
         self.value = bad / total;
         self.learn();
-        (ratio / 9.0).clamp(-0.4, 0.4).min(if bad == 0.0 && self.is_alarmed { -0.1 } else { 1.0 })
+        if self.evidence == 0.0 {
+            self.looks = 1;
+        }
+        let most = if bad == 0.0 && self.is_alarmed { -0.1 } else { 0.4 };
+        (ratio / 9.0).clamp(-0.4, most).min(0.15 * f64::from(self.looks) - self.evidence)
     }
 
     fn learn(&mut self) {

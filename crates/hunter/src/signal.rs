@@ -285,7 +285,7 @@ impl SignalTerms {
                 format!("below its usual 10th percentile by a factor of {factor}")
             }
             DetectorRule::Share(least) => format!(
-                "nearer to {}, or to four times the usual share, than to the usual share",
+                "nearer to {}, or to four times the usual share, than to the usual share, over 7 looks or more",
                 unit(least)
             ),
             DetectorRule::Burst(least) => {

@@ -90,7 +90,7 @@ fn shifts_spikes_drifts_bursts_and_silence_are_found_once_and_resolve() {
         (Signal::TokenRate, 12, |_, it| it.value / 2.0),
         (Signal::Memory, 3 * HOUR, |looks, it| it.value * (1.0 + looks / 1440.0)),
         (Signal::Restarts, 13, |looks, _| (looks % 6.0 == 0.0).into()),
-        (Signal::Errors, 6, |_, it| (it.total / 4.0).ceil()),
+        (Signal::Errors, 7, |_, it| (it.total / 4.0).ceil()),
         (Signal::Silence, 8, |_, _| 0.0),
     ];
     for (signal, looks, change) in incidents {
@@ -118,6 +118,19 @@ fn begun(looks: u64, is_slow: impl Fn(u64) -> bool) -> Vec<u64> {
 fn a_stall_that_falls_into_two_looks_is_no_finding() {
     assert_eq!(begun(200, |look| (100..102).contains(&look)), [0; 0]);
     assert_eq!(begun(200, |look| (100..103).contains(&look)), [102]);
+}
+
+#[test]
+fn errors_are_told_once_they_outlast_a_deployment_and_its_open_breaker() {
+    for (failing, told) in [(6, 0), (7, 1)] {
+        let mut hunter = Hunter::new(1, Vec::new());
+        for look in 0..200 {
+            let failed = if (100..100 + failing).contains(&look) { 5.0 } else { 0.0 };
+            let errors = Reading { total: 5.0, ..Reading::new(Signal::Errors, "", failed) };
+            hunter.look(look, vec![errors]);
+        }
+        assert_eq!((hunter.findings().len(), hunter.why().len()), (told, 1));
+    }
 }
 
 #[test]
