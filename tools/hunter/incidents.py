@@ -5,6 +5,9 @@
 
 Each incident gets a new node, a model server that is played here, and two users with keys. Time runs 40 times as fast
 for both: a look takes 250 ms, and every duration in the rules is divided likewise. Seeds below 1000 are for tuning.
+
+When this program waits for a processor, its model server is really slow, and a hunter that says so counts as wrong.
+So keep other work away (or use nice -n -15) and the files in memory (TMPDIR=/dev/shm). It prints how late its timers were.
 """
 
 import argparse
@@ -49,6 +52,25 @@ KINDS = {
 ORDINARY = ["noise", "daily rhythm", "deployment", "new user"]
 
 
+def share(part: str, whole: str, by: str = "instance") -> str:
+    return f"max(sum by ({by}) (rate(bizra_{part}[1m])) / sum by ({by}) (rate(bizra_{whole}[1m])))"
+
+
+# What somebody would put a fixed threshold on, for each signal. High is bad; NODE selects the node.
+SERIES = {
+    "first_token": share("inference_time_to_first_token_seconds_sum{NODE}", "inference_time_to_first_token_seconds_count{NODE}"),
+    "token_rate": share("inference_time_per_output_token_seconds_sum{NODE}", "inference_time_per_output_token_seconds_count{NODE}"),
+    "errors": share('http_requests_total{NODE,method="POST",status=~"5.."}', 'http_requests_total{NODE,method="POST"}'),
+    "refusals": share('inference_requests_total{NODE,outcome="refused"}', "inference_requests_total{NODE}"),
+    "abandoned": share('ledger_requests_total{NODE,outcome="abandoned"}', "ledger_requests_total{NODE}", "account"),
+    "stall": "sum(bizra_inference_running{NODE}) + sum(bizra_inference_queued{NODE})",
+    "restarts": "max(sum by (actor) (increase(bizra_actor_restarts_total{NODE}[10m])))",
+    "flood": "max(sum by (account) (rate(bizra_ledger_requests_total{NODE}[1m])))",
+    "feedback_burst": 'sum(increase(bizra_http_requests_total{NODE,route=~".*feedback"}[10m]))',
+    "silence": "-sum(rate(bizra_inference_requests_total{NODE}[1m]))",
+}
+
+
 def free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -59,7 +81,7 @@ class Incident:
     def __init__(self, seed: int, kind: str, session: aiohttp.ClientSession):
         self.seed, self.kind, self.session, self.random = seed, kind, session, random.Random(seed)
         self.strength = self.random.random()
-        self.began = math.inf
+        self.began, self.lag = math.inf, 0.0
 
     def during(self, kind: str, weakest: float = 1, strongest: float = 1, looks: float = math.inf) -> float:
         """How strong an incident of this kind is now; 0 if there is none."""
@@ -117,6 +139,16 @@ class Incident:
             if self.random.random() < 0.01 + self.during("sock puppets", 0.3, 1):
                 await self.post(f"/patterns/{pattern['id']}/feedback", {"positive": True})
 
+    async def watch_lag(self) -> None:
+        while True:
+            due = time.monotonic() + LOOK / 10
+            await asyncio.sleep(LOOK / 10)
+            self.lag = max(self.lag, time.monotonic() - due)
+
+    async def query(self, prometheus: str, query: str, start: float) -> list[dict]:
+        asked = {"query": faster(query).replace("NODE", f'instance="{self.seed}"'), "start": start, "end": self.began + INCIDENT_LOOKS * LOOK, "step": LOOK}
+        return (await (await self.session.get(f"{prometheus}/api/v1/query_range", params=asked)).json())["data"]["result"]
+
     async def play(self, program: str, folder: Path, server_port: int, prometheus: str) -> None:
         port, home = free_port(), folder / str(self.seed)
         self.url, target = f"http://127.0.0.1:{port}/api/v1", folder / f"{self.seed}.json"
@@ -140,12 +172,10 @@ class Incident:
             (home / "target").rename(target)
             start = time.time()
             self.began = start + WARM_LOOKS * LOOK
-            tasks |= {asyncio.create_task(it) for it in [self.operator(), *(self.user(it, tasks) for it in ["ann", "bob", "new"])]}
+            tasks |= {asyncio.create_task(it) for it in [self.operator(), self.watch_lag(), *(self.user(it, tasks) for it in ["ann", "bob", "new"])]}
             await asyncio.sleep((WARM_LOOKS + INCIDENT_LOOKS) * LOOK)
             findings = (await (await self.session.get(self.url + "/findings")).json())["findings"]
-            query = f'ALERTS{{alertstate="firing",instance="{self.seed}"}} or up{{instance="{self.seed}"}} == 1'
-            asked = {"query": query, "start": start, "end": time.time(), "step": LOOK}
-            series = (await (await self.session.get(f"{prometheus}/api/v1/query_range", params=asked)).json())["data"]["result"]
+            series = await self.query(prometheus, 'ALERTS{alertstate="firing",NODE} or up{NODE} == 1', start)
             assert series, "Prometheus has not seen the node"
             # All nodes share one disk, which fills for other reasons: left out on both sides.
             self.told = [
@@ -162,6 +192,9 @@ class Incident:
             if node.returncode is None:
                 node.kill()
             await node.wait()
+        # The hunter judges no level during its first 30 looks, so thresholds need not either.
+        answers = {signal: await self.query(prometheus, query, start + 30 * LOOK) for signal, query in SERIES.items()}
+        self.series = {signal: [(at, float(value)) for it in answer for at, value in it["values"] if value != "NaN"] for signal, answer in answers.items()}
 
     def score(self, is_hunter: bool) -> tuple[float | None, int, list[str]]:
         """Seconds until it was found, as they would be at the real speed; true alarms; false ones."""
@@ -172,17 +205,50 @@ class Incident:
         return min(found, default=None), len(true), [it[0] for it in told if it not in true]
 
 
+def best_threshold(incidents: list[Incident], signal: str, recall: int) -> tuple[dict[Incident, float], int]:
+    """With hindsight: of the fixed thresholds that find so many incidents, the one with the fewest false alarms, and
+    of those the earliest. Returns the seconds until it finds each incident, and its false alarms."""
+    choices = []
+    for looks in [1, 3, 6, 12]:
+        # What a series stayed at for so many looks: the "for" of a rule.
+        harmless, harmful = [], {}
+        for it in incidents:
+            series, (named, beside) = it.series[signal], KINDS.get(it.kind, (None, set()))
+            held = [(series[end - 1][0] - it.began, min(value for _, value in series[end - looks : end])) for end in range(looks, len(series) + 1)]
+            harmless.append(max((value for at, value in held if at < 0 or signal not in beside | {named}), default=-math.inf))
+            harmful[it] = [(at, value) for at, value in held if at >= 0 and signal == named]
+        for limit in {*harmless, -math.inf}:
+            found = {it: SPEED * min(times) for it, held in harmful.items() if (times := [at for at, value in held if value > limit])}
+            choices.append((found, sum(value > limit for value in harmless)))
+    return min(choices, key=lambda it: (max(recall - len(it[0]), 0), it[1], sum(sorted(it[0].values())[:recall])))
+
+
 def report(incidents: list[Incident]) -> None:
-    print("| kind | played | hunter: found | after | precision | rules: found | after | precision |\n" + "|---" * 8 + "|")
+    def times(seconds: list[float]) -> list:
+        return [len(seconds), f"{statistics.median(seconds):.0f} s" if seconds else ""]
+
+    def found(signals: set[str]) -> int:
+        return sum(it.score(True)[0] is not None for it in incidents if it.kind in KINDS and KINDS[it.kind][0] in signals)
+
+    best = [best_threshold(incidents, signal, found({signal})) for signal in SERIES]
+    print("| kind | played | hunter: found | after | precision | rules: found | after | precision | hindsight: found | after |\n" + "|---" * 10 + "|")
     groups = {kind: [it for it in incidents if it.kind == kind] for kind in [*KINDS, *ORDINARY]} | {"all": incidents}
     for kind, played in groups.items():
         cells = [kind, len(played)]
         for is_hunter in [True, False]:
             scores = [it.score(is_hunter) for it in played]
-            found, true, false = [it[0] for it in scores if it[0] is not None], sum(it[1] for it in scores), sum(len(it[2]) for it in scores)
-            cells += [len(found), f"{statistics.median(found):.0f} s" if found else "", f"{true} of {true + false}"]
+            true, false = sum(it[1] for it in scores), sum(len(it[2]) for it in scores)
+            cells += [*times([it[0] for it in scores if it[0] is not None]), f"{true} of {true + false}"]
+        cells += times([seconds[it] for seconds, _ in best for it in played if it in seconds])
         print("| " + " | ".join(map(str, cells)) + " |")
-    print("false:", [(it.kind, name) for it in incidents for side in [True, False] for name in it.score(side)[2]])
+    for side, is_hunter in [("hunter", True), ("rules", False)]:
+        print(f"false, {side}:", [(it.seed, it.kind, name, f"lag {1000 * it.lag:.0f} ms") for it in incidents for name in it.score(is_hunter)[2]])
+    print("false, hindsight:", {signal: false for signal, (_, false) in zip(SERIES, best)})
+    shared = {KINDS[it.kind][0] for it in incidents if it.score(False)[0] is not None}
+    false = sum(name in shared for it in incidents for name in it.score(True)[2])
+    print(f"the hunter with only the signals of what the rules find, {sorted(shared)}: {found(shared)} found, {false} false")
+    lags = [1000 * it.lag for it in incidents]
+    print(f"longest lag of an incident: median {statistics.median(lags):.0f} ms, worst {max(lags):.0f} ms")
 
 
 def faster(rules: str) -> str:
