@@ -22,6 +22,7 @@ import socket
 import statistics
 import tempfile
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import aiohttp
@@ -140,10 +141,13 @@ class Incident:
                 await self.post(f"/patterns/{pattern['id']}/feedback", {"positive": True})
 
     async def watch_lag(self) -> None:
+        """Keeps the worst mean lateness of a timer over three looks. One late timer makes no finding."""
         while True:
-            due = time.monotonic() + LOOK / 10
-            await asyncio.sleep(LOOK / 10)
-            self.lag = max(self.lag, time.monotonic() - due)
+            began, timers = time.monotonic(), 0
+            while (passed := time.monotonic() - began) < 3 * LOOK:
+                await asyncio.sleep(LOOK / 10)
+                timers += 1
+            self.lag = max(self.lag, passed / timers - LOOK / 10)
 
     async def query(self, prometheus: str, query: str, start: float) -> list[dict]:
         asked = {"query": faster(query).replace("NODE", f'instance="{self.seed}"'), "start": start, "end": self.began + INCIDENT_LOOKS * LOOK, "step": LOOK}
@@ -248,7 +252,7 @@ def report(incidents: list[Incident]) -> None:
     false = sum(name in shared for it in incidents for name in it.score(True)[2])
     print(f"the hunter with only the signals of what the rules find, {sorted(shared)}: {found(shared)} found, {false} false")
     lags = [1000 * it.lag for it in incidents]
-    print(f"longest lag of an incident: median {statistics.median(lags):.0f} ms, worst {max(lags):.0f} ms")
+    print(f"lag of an incident: median {statistics.median(lags):.0f} ms, worst {max(lags):.0f} ms")
 
 
 def faster(rules: str) -> str:
@@ -267,7 +271,7 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
     job = {"job_name": "bizra", "metrics_path": "/api/v1/metrics", "file_sd_configs": [{"files": ["*.json"]}]}
     settings = {"global": {"scrape_interval": every, "evaluation_interval": every}, "rule_files": ["rules.yml"], "scrape_configs": [job]}
     (folder / "prometheus.yml").write_text(json.dumps(settings))
-    options = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/data", f"--web.listen-address={address}"]
+    options = [f"--config.file={folder}/prometheus.yml", f"--web.listen-address={address}", "--log.level=error"]
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         kinds = [*KINDS, *ORDINARY]
         incidents = {seed: Incident(seed, kinds[seed % len(kinds)], session) for seed in range(args.seed, args.seed + args.incidents)}
@@ -277,24 +281,29 @@ async def main(args: argparse.Namespace, folder: Path) -> None:
                 return await incidents[int(request.path.split("/")[1])].answer(request)
             return web.json_response({"data": [{"id": "played"}]})
 
-        async def lane(delay: float) -> None:
+        async def lane(delay: float, waiting: Iterator[Incident]) -> None:
             await asyncio.sleep(delay)
             for incident in waiting:
                 await incident.play(args.node, folder, port, f"http://{address}")
 
+        async def play(batch: list[Incident], delays: Iterable[float]) -> None:
+            # Each batch has a new Prometheus: with every node that it has known it takes more of the processors.
+            data, waiting = f"--storage.tsdb.path={tempfile.mkdtemp(dir=folder)}", iter(batch)
+            prometheus = await asyncio.create_subprocess_exec(args.prometheus, *options, data)
+            try:
+                await asyncio.gather(*(lane(delay, waiting) for delay in delays))
+            finally:
+                prometheus.kill()
+                await prometheus.wait()
+
         await asyncio.get_running_loop().create_server(web.Server(serve), "127.0.0.1", port)
-        prometheus = await asyncio.create_subprocess_exec(args.prometheus, *options, "--log.level=error")
-        try:
-            # Nodes share the machine and this program. A flood or a long collection would really slow them all,
-            # and a hunter that said so would count as wrong.
-            gc.set_threshold(700, 10, 1_000_000)
-            waiting = (it for it in incidents.values() if it.kind != "flood")
-            await asyncio.gather(*map(lane, range(args.parallel)))
-            waiting = (it for it in incidents.values() if it.kind == "flood")
-            await asyncio.gather(*map(lane, [0] * 4))
-        finally:
-            prometheus.kill()
-            await prometheus.wait()
+        # Nodes share the machine and this program. A flood or a long collection would really slow them all,
+        # and a hunter that said so would count as wrong.
+        gc.set_threshold(700, 10, 1_000_000)
+        others, size = [it for it in incidents.values() if it.kind != "flood"], 2 * args.parallel
+        for first in range(0, len(others), size):
+            await play(others[first : first + size], range(args.parallel))
+        await play([it for it in incidents.values() if it.kind == "flood"], [0] * 4)
     report(list(incidents.values()))
 
 
