@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use prometheus_client::metrics::histogram::Histogram;
 use ractor::{ActorCell, ActorProcessingErr, ActorRef};
 use tokio::task::{JoinError, JoinSet};
@@ -128,6 +129,11 @@ impl MessageContext {
     /// that the address stays bounded, and a graceful stop waits for it. If it panics, the actor
     /// fails.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(work));
+    }
+
+    /// Not generic, or the code of a task would be compiled for each kind of message.
+    fn spawn_boxed(self, work: BoxFuture<'static, ()>) {
         let span = tracing::Span::current();
         let Self { actor, permit, heartbeat, .. } = self;
         let work = actor.calling(work);
@@ -145,6 +151,10 @@ impl MessageContext {
 
     /// Runs CPU-bound `work` on the blocking threads, otherwise as [`MessageContext::spawn`].
     pub fn spawn_blocking(self, work: impl FnOnce() + Send + 'static) {
+        self.spawn_blocking_boxed(Box::new(work));
+    }
+
+    fn spawn_blocking_boxed(self, work: Box<dyn FnOnce() + Send>) {
         let span = tracing::Span::current();
         let Self { permit, heartbeat, .. } = self;
         let tasks = heartbeat.tasks.clone();

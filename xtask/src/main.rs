@@ -143,7 +143,8 @@ fn openapi<'a>() -> Step<'a> {
 
 fn lint<'a>() -> Vec<Step<'a>> {
     let clippy = ["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"];
-    let mut doc = Step::new(&["doc", "--workspace", "--no-deps", "--locked"]);
+    let doc = ["doc", "--workspace", "--no-deps", "--locked", "--features", "like-tests"];
+    let mut doc = Step::new(&doc);
     doc.env = vec![("RUSTDOCFLAGS", "-D warnings")];
     vec![Step::new(&["fmt", "--all", "--check"]), Step::new(&clippy), doc]
 }

@@ -115,6 +115,8 @@ fn built(python: &Path, wheels: &str) -> Result<String, String> {
         "--profile",
         "dev",
         "--locked",
+        "--features",
+        "like-tests",
         "--auditwheel",
         "skip",
         "--manifest-path",
