@@ -110,6 +110,8 @@ pub struct LocalModels {
     has_server: bool,
     /// What was read of files by their state: a header is read once.
     read: Mutex<BTreeMap<Stamp, Result<Peek, String>>>,
+    /// The same of models inside the program, by name. Reading one takes as long as a hundred requests.
+    embedded: Mutex<BTreeMap<&'static str, Result<Peek, String>>>,
 }
 
 impl LocalModels {
@@ -118,7 +120,8 @@ impl LocalModels {
     #[must_use]
     pub fn new(named: Vec<ModelSource>, data_dir: Option<PathBuf>) -> Self {
         let named = if named.is_empty() { vec![DEMO] } else { named };
-        Self { named, data_dir, has_server: false, read: Mutex::default() }
+        let (read, embedded) = Default::default();
+        Self { named, data_dir, has_server: false, read, embedded }
     }
 
     /// The same where llama.cpp's server runs the files.
@@ -186,8 +189,12 @@ impl LocalModels {
     fn look_at(&self, source: ModelSource) -> FoundModel {
         let (stamp, peek) = match &source {
             ModelSource::Embedded { name, bytes, .. } => {
-                let peek = peek(|| Ok(*bytes), bytes.len() as u64, name, false);
-                (None, peek.map_err(|problem| message_of(&source, &problem)))
+                let mut known = self.embedded.lock().unwrap_or_else(PoisonError::into_inner);
+                let peek = known.entry(name).or_insert_with(|| {
+                    let peek = peek(|| Ok(*bytes), bytes.len() as u64, name, false);
+                    peek.map_err(|problem| message_of(&source, &problem))
+                });
+                (None, peek.clone())
             }
             ModelSource::Path(path) => match fs::metadata(path) {
                 Err(error) => (None, Err(message_of(&source, &LoadProblem::from(error)))),
