@@ -38,8 +38,9 @@ const ERROR_CHARS_MAX: usize = 300;
 /// The longest wait that a server may ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 
-/// Connections that are kept for the next request, and how long.
-const IDLE_CONNECTIONS_MAX: usize = 64;
+/// Connections that are kept for the next request, and how long. With fewer than a server is asked at once, each
+/// burst of requests would connect anew.
+const IDLE_CONNECTIONS_MAX: usize = 1024;
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// How long a server may take.

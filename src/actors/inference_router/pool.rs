@@ -66,6 +66,8 @@ struct BackendState {
     waiters: HashMap<QueueTicket, oneshot::Sender<Called>>,
     first_tokens: FirstTokenTimes,
     last_error: Option<(&'static str, Instant)>,
+    /// Whether the metrics have it.
+    is_shown: bool,
 }
 
 /// What somebody who waits hears.
@@ -102,6 +104,7 @@ impl BackendPool {
                 waiters: HashMap::new(),
                 first_tokens: FirstTokenTimes::default(),
                 last_error: None,
+                is_shown: false,
             }
         };
         let known = PoolState {
@@ -121,12 +124,12 @@ impl BackendPool {
         for backend in pool.backends().iter().filter(|backend| !backend.addr.is_vacant()) {
             pool.meter().begin(backend.addr.name());
         }
-        pool.show_all();
-        // An open breaker becomes half open without anybody's doing.
+        pool.show();
+        // When they are read, and not by each request.
         let shown = Arc::downgrade(&pool.0);
         metrics.watch_backends(move || {
             if let Some(inner) = shown.upgrade() {
-                Self(inner).show_all();
+                Self(inner).show();
             }
         });
         pool
@@ -235,7 +238,6 @@ impl BackendPool {
         let now = self.now();
         let mut known = self.known();
         if !known.breakers.would_pass(index, model, now) {
-            self.show(index, &known);
             return Err(NotAdmitted::Open);
         }
         let backend_state = &mut known.backends[index];
@@ -258,7 +260,6 @@ impl BackendPool {
                 Some((ticket, called))
             }
         };
-        self.show(index, &known);
         Ok(BackendPermit {
             pool: self.clone(),
             index,
@@ -277,11 +278,7 @@ impl BackendPool {
         waited: Duration,
     ) -> Option<CallPermit> {
         let index = place.index;
-        let mut known = self.known();
-        let pass = known.breakers.enter(index, model, self.now());
-        self.show(index, &known);
-        drop(known);
-        let pass = Some(pass?);
+        let pass = Some(self.known().breakers.enter(index, model, self.now())?);
         Some(CallPermit { place, pass, began: Instant::now(), waited })
     }
 
@@ -333,23 +330,21 @@ impl BackendPool {
         all.filter(|(_, (backend, _))| !backend.addr.is_vacant()).map(info).collect()
     }
 
-    fn show_all(&self) {
-        let known = self.known();
-        for (index, backend) in self.backends().iter().enumerate() {
-            if !backend.addr.is_vacant() {
-                self.show(index, &known);
-            }
-        }
-    }
-
-    /// Shows in the metrics how a backend stands.
-    fn show(&self, index: usize, known: &PoolState) {
-        let (name, admission) = (self.name(index), &known.backends[index].admission);
-        self.meter().set_load(name, admission.running(), admission.waiting());
-        let stand = known.breakers.status(index, self.now()).as_str();
+    /// Shows in the metrics how the backends stand.
+    fn show(&self) {
+        let mut known = self.known();
+        let PoolState { backends, breakers, .. } = &mut *known;
         let states = [BreakerStatus::Closed, BreakerStatus::HalfOpen, BreakerStatus::Open]
             .map(BreakerStatus::as_str);
-        self.meter().set_breaker(name, stand, states);
+        for (index, (backend, state)) in self.backends().iter().zip(backends).enumerate() {
+            // Or the last load of a member that left would stay for ever.
+            state.is_shown |= !backend.addr.is_vacant();
+            if state.is_shown {
+                let name = backend.addr.name();
+                self.meter().set_load(name, state.admission.running(), state.admission.waiting());
+                self.meter().set_breaker(name, breakers.status(index, self.now()).as_str(), states);
+            }
+        }
     }
 
     fn publish(&self, index: usize, change: BreakerChange) {
@@ -424,7 +419,6 @@ impl Drop for BackendPermit {
                 }
             }
         }
-        self.pool.show(self.index, &known);
     }
 }
 
@@ -481,7 +475,6 @@ impl CallPermit {
             known.backends[index].last_error = Some((word, Instant::now()));
         }
         let change = known.breakers.leave(&pass, blame, pool.now());
-        pool.show(index, &known);
         drop(known);
         if let Some(change) = change {
             pool.publish(index, change);

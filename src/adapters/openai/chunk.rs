@@ -1,6 +1,7 @@
 //! What one event of a streamed answer says, and what a whole answer says.
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::adapters::upstream::{ServerError, clip, reported};
@@ -124,6 +125,25 @@ impl ChunkUsage {
 #[derive(Deserialize)]
 struct WireChunk {
     choices: Option<Vec<ChunkChoice>>,
+    #[serde(default)]
+    usage: Value,
+    /// llama.cpp's, as the next.
+    #[serde(default)]
+    prompt_progress: Value,
+    #[serde(default, rename = "__verbose")]
+    verbose: Value,
+    /// Where servers report errors, as the next two.
+    #[serde(default)]
+    object: Value,
+    error: Option<IgnoredAny>,
+    detail: Option<IgnoredAny>,
+}
+
+impl WireChunk {
+    /// Whether it surely is a part of an answer, as nearly all are. Only others are worth a tree.
+    fn is_plain(&self) -> bool {
+        self.choices.is_some() && self.error.or(self.detail).is_none() && self.object != "error"
+    }
 }
 
 #[derive(Deserialize)]
@@ -232,19 +252,24 @@ pub fn read_event(event: &SseEvent) -> Result<Chunk, ServerError> {
 /// As [`read_event`].
 pub fn read_answer(json: &[u8]) -> Result<ChunkDelta, ServerError> {
     let unreadable = |error| ServerError::Unreadable(format!("no part of an answer: {error}"));
-    let object: Value = serde_json::from_slice(json).map_err(unreadable)?;
-    if let Some(reason) = reported(&object) {
-        return Err(ServerError::Refused(clip(&reason)));
-    }
-    if object.get("choices").is_none() && object.get("usage").is_none() {
-        let reason = "no part of an answer: it has neither choices nor usage";
-        return Err(ServerError::Unreadable(reason.to_owned()));
-    }
-    let usage = object.get("usage").filter(|usage| usage.is_object()).map(ChunkUsage::read);
-    let prompt_tokens = object["prompt_progress"]["total"].as_u64();
+    let wire = match serde_json::from_slice(json).ok().filter(WireChunk::is_plain) {
+        Some(wire) => wire,
+        None => {
+            let object: Value = serde_json::from_slice(json).map_err(unreadable)?;
+            if let Some(reason) = reported(&object) {
+                return Err(ServerError::Refused(clip(&reason)));
+            }
+            if object.get("choices").is_none() && object.get("usage").is_none() {
+                let reason = "no part of an answer: it has neither choices nor usage";
+                return Err(ServerError::Unreadable(reason.to_owned()));
+            }
+            serde_json::from_value(object).map_err(unreadable)?
+        }
+    };
+    let usage = wire.usage.is_object().then(|| ChunkUsage::read(&wire.usage));
+    let prompt_tokens = wire.prompt_progress["total"].as_u64();
     let named = |word: &Value| word.as_str().filter(|word| !word.is_empty()).map(str::to_owned);
-    let stop_sequence = named(&object["__verbose"]["stopping_word"]);
-    let wire: WireChunk = serde_json::from_value(object).map_err(unreadable)?;
+    let stop_sequence = named(&wire.verbose["stopping_word"]);
     let mut delta = ChunkDelta {
         usage,
         prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
