@@ -186,10 +186,9 @@ impl P2pNetwork {
             .with_swarm_config(|config| config.with_idle_connection_timeout(IDLE).with_smart_dial())
             .with_connection_timeout(HANDSHAKE_WAIT)
             .build();
-        let at = |host: IpAddr, port| Multiaddr::from(host).with(Protocol::Tcp(port));
-        let mut tcp = vec![at(host, port)];
-        swarm.listen_on(at(host, port)).map_err(|error| failed(&error))?;
-        let ipv6 = at(Ipv6Addr::UNSPECIFIED.into(), port);
+        let mut tcp = vec![over_tcp(host, port)];
+        swarm.listen_on(over_tcp(host, port)).map_err(|error| failed(&error))?;
+        let ipv6 = over_tcp(Ipv6Addr::UNSPECIFIED.into(), port);
         // A machine without IPv6 does without.
         if host == Ipv4Addr::UNSPECIFIED && swarm.listen_on(ipv6.clone()).is_ok() {
             tcp.push(ipv6);
@@ -390,7 +389,11 @@ pub fn detour(peer_id: &str, address: &str) -> String {
 
 /// An address as nodes tell it to each other.
 pub fn multiaddress(address: &SocketAddr) -> String {
-    Multiaddr::from(address.ip()).with(Protocol::Tcp(address.port())).to_string()
+    over_tcp(address.ip(), address.port()).to_string()
+}
+
+fn over_tcp(host: IpAddr, port: u16) -> Multiaddr {
+    Multiaddr::from(host).with(Protocol::Tcp(port))
 }
 
 /// The QUIC address that has the IP address and port of a direct one.

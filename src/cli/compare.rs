@@ -12,6 +12,9 @@ use crate::cli::show;
 /// Short answers: on other processors the same model takes another word sooner or later.
 const TOKENS: usize = 16;
 
+const DIFFER: &str = "They differ: another file, another engine, a failure or a lie. --json has the answers and their \
+                      proofs.\n";
+
 const TOPICS: [&str; 8] = [
     "a harbour",
     "chess",
@@ -49,31 +52,60 @@ pub(super) async fn run(
         if !say.is_json {
             writeln!(say.errors, "{number}/{} {prompt}", prompts.len())?;
         }
-        let answers = peers.iter().map(async |peer| {
-            let body = json!({ "prompt": prompt, "model": model, "backend": peer["node_id"], "temperature": 0, "max_tokens": TOKENS });
-            let answer = match client.post_within(&["inference", "generate"], &body, GENERATE_WAIT).await {
-Ok(answer) => answer,
-// Or a liar would only have to fail.
-Err(error) => return json!({ "error": error.to_text() }),
-};
-            let envelope = &answer["envelope"];
-            json!({ "text": answer["text"], "model_digest": envelope["payload"]["model_digest"], "envelope_id": envelope["id"] })
-        });
-        rounds.push(join_all(answers).await);
+        rounds.push(join_all(peers.iter().map(|peer| ask(client, peer, model, prompt))).await);
     }
-    let machines: Vec<_> = peers.iter().enumerate().map(|(at, peer)| {
-        let is_shared = |round: &&Vec<Value>| 2 * round.iter().filter(|it| it["text"].is_string() && it["text"] == round[at]["text"]).count() > round.len();
-        let agreeing = rounds.iter().filter(is_shared).count();
-        let answers: Vec<_> = rounds.iter().map(|round| &round[at]).collect();
-        json!({ "name": peer["name"], "node_id": peer["node_id"], "agreeing": agreeing, "failed": answers.iter().filter(|it| it["text"].is_null()).count(), "agrees": 2 * agreeing > rounds.len(), "answers": answers })
-    }).collect();
+    let machines: Vec<_> = (0..).zip(peers).map(|(at, peer)| tally(peer, at, &rounds)).collect();
     let agree = machines.iter().all(|it| it["agrees"] == true);
-    say.verdict(&json!({ "agree": agree, "prompts": prompts, "machines": machines }), "agree", |_| {
-        let mut rows = vec![["MACHINE", "AS THE MAJORITY", "NO ANSWER", "FILE THAT IT NAMES"].map(str::to_owned).to_vec()];
-        rows.extend(machines.iter().map(|it| {
-            let digest = show::plain(&it["answers"][0]["model_digest"]);
-            vec![named(it), format!("{} of {}", it["agreeing"], prompts.len()), it["failed"].to_string(), format!("{digest:.19}")]
-        }));
-        show::table(&rows) + if agree { "They agree.\n" } else { "They differ: another file, another engine, a failure or a lie. --json has the answers and their proofs.\n" }
+    let verdict = json!({ "agree": agree, "prompts": prompts, "machines": machines });
+    say.verdict(&verdict, "agree", |_| {
+        table(&machines, prompts.len()) + if agree { "They agree.\n" } else { DIFFER }
     })
+}
+
+async fn ask(client: &NodeClient, peer: &Value, model: &str, prompt: &str) -> Value {
+    let body = json!({
+        "prompt": prompt,
+        "model": model,
+        "backend": peer["node_id"],
+        "temperature": 0,
+        "max_tokens": TOKENS,
+    });
+    match client.post_within(&["inference", "generate"], &body, GENERATE_WAIT).await {
+        Ok(answer) => json!({
+            "text": answer["text"],
+            "model_digest": answer["envelope"]["payload"]["model_digest"],
+            "envelope_id": answer["envelope"]["id"],
+        }),
+        // Or a liar would only have to fail.
+        Err(error) => json!({ "error": error.to_text() }),
+    }
+}
+
+/// How the machine did that has the place `at` in each round.
+fn tally(peer: &Value, at: usize, rounds: &[Vec<Value>]) -> Value {
+    let is_of_majority = |round: &&Vec<Value>| {
+        let text = &round[at]["text"];
+        text.is_string() && 2 * round.iter().filter(|it| it["text"] == *text).count() > round.len()
+    };
+    let agreeing = rounds.iter().filter(is_of_majority).count();
+    let answers: Vec<_> = rounds.iter().map(|round| &round[at]).collect();
+    json!({
+        "name": peer["name"],
+        "node_id": peer["node_id"],
+        "agreeing": agreeing,
+        "failed": answers.iter().filter(|it| it["text"].is_null()).count(),
+        "agrees": 2 * agreeing > rounds.len(),
+        "answers": answers,
+    })
+}
+
+fn table(machines: &[Value], prompts: usize) -> String {
+    let head = ["MACHINE", "AS THE MAJORITY", "NO ANSWER", "FILE THAT IT NAMES"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for it in machines {
+        let digest = show::plain(&it["answers"][0]["model_digest"]);
+        let agreeing = format!("{} of {prompts}", it["agreeing"]);
+        rows.push(vec![named(it), agreeing, it["failed"].to_string(), format!("{digest:.19}")]);
+    }
+    show::table(&rows)
 }

@@ -16,6 +16,7 @@ use crate::adapters::edge::process::answer_text;
 use crate::config::{Config, Speculation};
 use crate::domain::inference::conversation::Form;
 use crate::domain::inference::request::{RawRequest, RequestLimits};
+use crate::private_file;
 
 const FILE: &str = "speculation.json";
 
@@ -53,7 +54,8 @@ impl Tuning {
         let mut tuning = Self::read(data_dir);
         tuning.0.remove(&key(model));
         tuning.0.extend((speedup >= SPEEDUP_MIN).then(|| key(model)));
-        fs::write(data_dir.join(FILE), serde_json::to_vec(&tuning)?)?;
+        private_file::write(data_dir, FILE, &serde_json::to_vec(&tuning)?)
+            .map_err(io::Error::other)?;
         Ok(tuning.speculation(model))
     }
 }
