@@ -101,7 +101,7 @@ impl TrustedProxies {
 
 /// Whether a proxy says by its fields that it speaks for somebody.
 pub(super) fn is_of_a_proxy(headers: &HeaderMap) -> bool {
-    OF_PROXIES.iter().any(|name| headers.contains_key(name))
+    headers.keys().any(|name| OF_PROXIES.contains(name))
 }
 
 /// Whether the request names this machine as programs on it do. nginx names it so as well, but speaks

@@ -2,7 +2,8 @@
 //! keep any text that a caller sends as its id.)
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 
 use axum::extract::FromRequestParts;
 use hyper::HeaderMap;
@@ -35,8 +36,11 @@ impl RequestId {
 
     fn random() -> Self {
         // Should the system have no randomness, an id that is not unique beats no answer.
-        let bytes: [u8; 16] = random_bytes().unwrap_or_default();
-        Self(base16ct::lower::encode_string(&bytes).into())
+        static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| random_bytes().unwrap_or_default());
+        static COUNT: AtomicU64 = AtomicU64::new(0);
+        // As hard to guess as one that is drawn, without a call of the system for each request.
+        let hash = blake3::keyed_hash(&KEY, &COUNT.fetch_add(1, Ordering::Relaxed).to_be_bytes());
+        Self(hash.to_hex()[..32].into())
     }
 
     /// The id as text.

@@ -33,9 +33,6 @@ use crate::trace;
 /// The status of a request whose caller left before there was one; seen only in logs and metrics.
 const CALLER_LEFT: u16 = 499;
 
-/// What orchestrators and the page ask every few seconds. They are counted, and logged only when they fail.
-const PROBES: [&str; 4] = ["/health", "/api/v1/health", "/livez", "/readyz"];
-
 /// Nothing that is answered is a page, but for those that say otherwise: no script runs in it, and
 /// nobody frames it.
 const NO_CONTENT: HeaderValue =
@@ -62,15 +59,16 @@ pub(super) async fn observe(State(app): State<App>, mut request: Request, next: 
     // What does not exist is as good as open to all.
     let (class, rate) =
         route.map_or((Class::Open, RateLimit::Open), |route| (route.class, route.rate));
+    let is_probe = route.is_some_and(|route| route.is_probe);
     // The pattern and never the path: labels are few.
     let route = route.map_or("none", |route| route.path.as_str());
     let labels = HttpLabels { method: method(request.method()), route };
-    let span = if PROBES.contains(&route) {
+    let span = if is_probe {
         Span::none()
     } else {
         trace::request(id.as_str(), labels.method, route, request.headers())
     };
-    let mut record = RequestRecord::begin(&app.metrics, labels, id.clone(), span.clone());
+    let mut record = RequestRecord::begin(&app.metrics, labels, id.clone(), span.clone(), is_probe);
     let shape = ErrorShape::of(&request);
 
     let answering = async {
@@ -199,6 +197,7 @@ struct RequestRecord {
     id: RequestId,
     started: Instant,
     status: u16,
+    is_probe: bool,
     code: ErrorCode,
     place: Option<OwnedSemaphorePermit>,
     /// Ends with the record: an answer may take longer than its head.
@@ -207,13 +206,20 @@ struct RequestRecord {
 }
 
 impl RequestRecord {
-    fn begin(metrics: &Metrics, labels: HttpLabels, id: RequestId, span: Span) -> Self {
+    fn begin(
+        metrics: &Metrics,
+        labels: HttpLabels,
+        id: RequestId,
+        span: Span,
+        is_probe: bool,
+    ) -> Self {
         Self {
             metrics: metrics.clone(),
             labels,
             id,
             started: Instant::now(),
             status: CALLER_LEFT,
+            is_probe,
             code: ErrorCode::default(),
             place: None,
             span,
@@ -227,7 +233,7 @@ impl Drop for RequestRecord {
         let elapsed = self.started.elapsed();
         self.metrics.request_ended(&self.labels, self.status, elapsed);
         trace::answered(&self.span, self.status);
-        if self.status == 200 && PROBES.contains(&self.labels.route) {
+        if self.status == 200 && self.is_probe {
             return;
         }
         tracing::info!(

@@ -38,6 +38,9 @@ use crate::messages::http::NAME;
 /// is the one to say what took too long.
 const LAST_WORD: Duration = Duration::from_millis(250);
 
+/// Who asks the actors, for those who look at the tree.
+static CALLER: LazyLock<ActorName> = LazyLock::new(|| NAME.into());
+
 /// A method of a path, and what is asked of its callers.
 #[derive(Clone, Debug)]
 pub struct Route {
@@ -53,6 +56,8 @@ pub struct Route {
     pub rate: RateLimit,
     /// How long a call may take.
     pub time: TimeLimit,
+    /// Whether orchestrators and the page call it every few seconds. It is then logged only when it fails.
+    pub is_probe: bool,
 }
 
 /// Routes of which the same is asked.
@@ -61,6 +66,7 @@ pub(super) struct RouteGroup {
     rate: RateLimit,
     time: TimeLimit,
     is_for_keys: bool,
+    is_probe: bool,
     router: Router<App>,
     described: OpenApi,
 }
@@ -74,7 +80,7 @@ pub(super) fn group<const N: usize>(
 ) -> RouteGroup {
     let routes = paths.into_iter().fold(OpenApiRouter::default(), OpenApiRouter::routes);
     let (router, described) = routes.split_for_parts();
-    RouteGroup { class, rate, time, is_for_keys: false, router, described }
+    RouteGroup { class, rate, time, is_for_keys: false, is_probe: false, router, described }
 }
 
 /// What the resources declare. It is the same for every node of the process.
@@ -161,12 +167,17 @@ impl RouteGroup {
         Self { is_for_keys: true, ..self }
     }
 
+    /// Keeps calls of these routes out of the log and the traces, unless they fail.
+    pub(super) fn unlogged(self) -> Self {
+        Self { is_probe: true, ..self }
+    }
+
     fn routes(&self) -> impl Iterator<Item = Route> {
-        let Self { class, rate, time, .. } = *self;
+        let Self { class, rate, time, is_probe, .. } = *self;
         self.described.paths.paths.iter().flat_map(move |(path, item)| {
             methods(item).map(move |method| {
                 let (path, name) = (path.clone(), words(path));
-                Route { method, path, name, class, rate, time }
+                Route { method, path, name, class, rate, time, is_probe }
             })
         })
     }
@@ -285,7 +296,7 @@ async fn enter(
         }
         let deadline = Deadline::after(wait);
         request.extensions_mut().insert(RequestDeadline(deadline));
-        let answer = ActorName::from(NAME).calling(next.run(request));
+        let answer = CALLER.clone().calling(next.run(request));
         let answer = tokio::time::timeout_at(deadline.instant() + LAST_WORD, answer);
         answer.await.map_err(|_| ApiError::timeout())
     };
