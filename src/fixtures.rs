@@ -28,7 +28,9 @@ pub(crate) fn envelope(payload: Value) -> EnvelopeDraft {
         audience: None,
         provenance: vec![Parent { id: EnvelopeId([1; 16]), content_hash: [2; 32] }],
         constitution: constitution(),
-        gates: Some(json!({ "profile": "check", "gates": [{ "gate": "Schema", "score": 0.97 }] })),
+        gates: Some(
+            json!({ "profile": "check", "gates": [{ "gate": "Schema", "score": 0.97 }] }).into(),
+        ),
         payload,
     }
 }

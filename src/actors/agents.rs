@@ -215,7 +215,10 @@ fn random_id() -> Result<[u8; 16], AgentError> {
 
 /// Id and content hash, by which a later envelope names this one.
 fn proof_of(envelope: &SealedEnvelope) -> (String, String) {
-    (envelope.id.to_string(), envelope.json["content_hash"].as_str().unwrap_or_default().to_owned())
+    (
+        envelope.head.id.to_string(),
+        envelope.to_value()["content_hash"].as_str().unwrap_or_default().to_owned(),
+    )
 }
 
 impl PlaceService {
@@ -384,10 +387,8 @@ impl PlaceService {
     async fn seal_ending(&self, record: &AgentRecord, ending: &Ending) -> Result<(), AgentError> {
         let Agent { permit, proofs, .. } = &record.agent;
         let envelope = self.seal(ending.payload(permit), proofs).await?;
-        info!(actor = NAME, agent = record.id(), is_done = ending.is_done, envelope = %envelope.id, "an agent ended");
-        self.journal
-            .insist(|place| place.sealed(record, Value::clone(&envelope.json), now_ms()))
-            .await;
+        info!(actor = NAME, agent = record.id(), is_done = ending.is_done, envelope = %envelope.head.id, "an agent ended");
+        self.journal.insist(|place| place.sealed(record, envelope.to_value(), now_ms())).await;
         Ok(())
     }
 

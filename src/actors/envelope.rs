@@ -183,8 +183,7 @@ impl EnvelopeService {
         let is_large = weight_up_to(&draft.payload, LARGE_BYTES) >= LARGE_BYTES;
         let unsigned = compute(is_large, move || draft.prepare(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
-        let id = sealed.id;
-        let head = EnvelopeHead::of(&sealed).map_err(SealError::Unavailable)?;
+        let (head, id) = (sealed.head, sealed.head.id);
         let debit = bill.as_ref().map(|bill| bill.debit.clone());
         let appended = self.store.append_envelope(head, entry, sealed.to_bytes(), debit).await;
         match appended.map_err(|error| match error {

@@ -460,6 +460,7 @@ impl InferenceRouterActor {
             generated,
             elapsed: began.elapsed(),
             envelope,
+            receipts: input.into_iter().chain(output).collect(),
             request_id,
         })
     }

@@ -328,7 +328,7 @@ mod tests {
         let (code, text) = run(&sealed.to_bytes(), NOW_MS, false);
         assert_eq!(code, VALID);
         assert!(text.contains("signature     ok") && text.ends_with("valid\n"), "{text}");
-        let answer = json!({ "text": "hi", "envelope": *sealed.json }).to_string();
+        let answer = json!({ "text": "hi", "envelope": sealed.to_value() }).to_string();
         assert_eq!(run(answer.as_bytes(), NOW_MS, false).0, VALID);
         let changed = answer.replace("hi", "ho");
         let (code, text) = run(changed.as_bytes(), NOW_MS, false);
@@ -363,11 +363,13 @@ mod tests {
         let sealed = seal(envelope(json!({ "text": "\u{1b}[2J\u{202e}" })));
         let (code, text) = show(&sealed.to_bytes(), false);
         assert_eq!(code, VALID);
-        assert!(text.contains(&sealed.id.to_string()) && text.contains("nothing was verified"));
+        assert!(
+            text.contains(&sealed.head.id.to_string()) && text.contains("nothing was verified")
+        );
         assert!(text.lines().all(|line| printable::line(line) == line), "{text}");
         let (_, text) = show(&sealed.to_bytes(), true);
         let shown: Value = serde_json::from_str(&text).unwrap();
-        assert_eq!((&shown["verified"], &shown["envelope"]), (&json!(false), &*sealed.json));
+        assert_eq!((&shown["verified"], &shown["envelope"]), (&json!(false), &sealed.to_value()));
         assert_eq!(show(b"{\"id\":1,\"id\":2}", false).0, INVALID);
         assert_eq!(show(b"{\"ttl\":{}}", false).0, VALID);
     }

@@ -13,6 +13,7 @@ use crate::domain::inference::conversation::ChatTurn;
 use crate::domain::inference::estimate;
 use crate::domain::inference::request::RawRequest;
 use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
+use crate::domain::json::JsonText;
 use crate::http::app::App;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_field};
@@ -203,7 +204,7 @@ const TEXT: [(&str, &str); 1] = [("text", "text")];
 fn asked(body: Value) -> Result<Asked, ApiError> {
     let elsewhere = ["tools", "tool_choice", "stop_sequences", "thinking"];
     let how = GenerationParameters::read(&body, &elsewhere)?;
-    let request: MessagesRequest = read_as(body)?;
+    let request: MessagesRequest = read_as(&body)?;
     let mut turns = Vec::new();
     if !request.system.is_null() {
         turns.push(ChatTurn::system(text_of(request.system, "system", &TEXT, None)?));
@@ -440,8 +441,8 @@ fn usage(parts: &CompletionParts) -> Value {
 }
 
 impl ResponseEncoder for AnthropicEncoder {
-    fn encode(&mut self, finished: Finished) -> Value {
-        self.id = format!("msg_{}", finished.answer.envelope.id.to_hex());
+    fn encode(&mut self, finished: Finished) -> JsonText {
+        self.id = format!("msg_{}", finished.answer.envelope.head.id.to_hex());
         let parts = CompletionParts::from(finished);
         let (usage, stop) = (usage(&parts), stop_reason(&parts));
         self.model = parts.model;
@@ -459,7 +460,7 @@ impl ResponseEncoder for AnthropicEncoder {
         message["stop_reason"] = stop.into();
         message["stop_sequence"] = parts.stop_sequence.into();
         message["bizra"] = json!(parts.proof);
-        message
+        message.into()
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {

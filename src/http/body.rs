@@ -183,7 +183,7 @@ pub(super) fn from_json<T: DeserializeOwned>(
         }
         parsed => parsed.map_err(malformed)?,
     };
-    read_as(value)
+    read_as(&value)
 }
 
 /// Reads strict JSON. It may be nested two deeper than what is signed, because that lies in an
@@ -204,20 +204,22 @@ pub(super) fn malformed(error: JsonError) -> ApiError {
 ///
 /// # Errors
 /// 422 with the path if a field is missing or of another type.
-pub(super) fn read_as<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    serde_path_to_error::deserialize(Strict(value)).map_err(|error| {
-        let mut path = match error.path().to_string() {
-            path if path == "." => "$".to_owned(),
-            path if path.starts_with('[') => format!("${path}"),
-            path => format!("$.{path}"),
-        };
-        let reason = error.into_inner().to_string();
-        // The path of what is not there ends with what should have it.
-        if let Some(field) = missing_field(&reason) {
-            path = format!("{path}.{field}");
-        }
-        ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "INVALID_FIELD", reason).with_details(path)
-    })
+pub(super) fn read_as<T: DeserializeOwned>(value: &Value) -> Result<T, ApiError> {
+    serde_path_to_error::deserialize(Strict(value)).map_err(misplaced)
+}
+
+fn misplaced(error: serde_path_to_error::Error<serde_json::Error>) -> ApiError {
+    let mut path = match error.path().to_string() {
+        path if path == "." => "$".to_owned(),
+        path if path.starts_with('[') => format!("${path}"),
+        path => format!("$.{path}"),
+    };
+    let reason = error.into_inner().to_string();
+    // The path of what is not there ends with what should have it.
+    if let Some(field) = missing_field(&reason) {
+        path = format!("{path}.{field}");
+    }
+    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, "INVALID_FIELD", reason).with_details(path)
 }
 
 /// The field that is missing, of which serde tells only in words.

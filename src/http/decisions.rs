@@ -9,6 +9,7 @@ use utoipa_axum::routes;
 use crate::domain::envelope::EnvelopeId;
 use crate::domain::inference::conversation::Form;
 use crate::domain::inference::request::RawRequest;
+use crate::domain::json::JsonText;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::generation::{Asked, Finished, Generation, ResponseEncoder};
@@ -97,7 +98,7 @@ fn asked(body: Value) -> Result<Asked, ApiError> {
             return Err(invalid_at("UNSUPPORTED_PARAMETER", name, error));
         }
     }
-    let DecisionRequest { state, questions, model } = read_as(body)?;
+    let DecisionRequest { state, questions, model } = read_as(&body)?;
     if !(1..=QUESTIONS_MAX).contains(&questions.len()) {
         let error = format!("there are {} questions; it is 1 to {QUESTIONS_MAX}", questions.len());
         return Err(invalid_field("questions", error));
@@ -112,7 +113,7 @@ fn asked(body: Value) -> Result<Asked, ApiError> {
 struct DecisionEncoder;
 
 impl ResponseEncoder for DecisionEncoder {
-    fn encode(&mut self, finished: Finished) -> Value {
+    fn encode(&mut self, finished: Finished) -> JsonText {
         let parts = CompletionParts::from(finished);
         let answers: Value = serde_json::from_str(&parts.text).unwrap_or_default();
         json!({
@@ -121,6 +122,7 @@ impl ResponseEncoder for DecisionEncoder {
             "usage": { "input_tokens": parts.prompt_tokens, "output_tokens": parts.completion_tokens },
             "bizra": parts.proof,
         })
+        .into()
     }
 
     fn start(&mut self, _: EnvelopeId) -> String {

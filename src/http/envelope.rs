@@ -123,9 +123,9 @@ pub(super) async fn create(
         payload: request.payload,
     };
     let sealed = app.handles.envelope.create(deadline, Box::new(draft), None).await??;
-    let mut answer = Value::clone(&sealed.json);
+    let mut answer = sealed.to_value();
     if let Some(fields) = answer.as_object_mut() {
-        fields.insert("envelope".into(), Value::clone(&sealed.json));
+        fields.insert("envelope".into(), sealed.to_value());
     }
     Ok(Json(answer))
 }
@@ -253,7 +253,7 @@ pub(super) async fn find(
     let mut answer = logged.head.to_json();
     if let Some(fields) = answer.as_object_mut() {
         fields.insert("issued".into(), Value::Bool(true));
-        let envelope = logged.envelope.map(|sealed| Value::clone(&sealed.json));
+        let envelope = logged.envelope.map(|sealed| sealed.to_value());
         fields.insert("envelope".into(), envelope.unwrap_or_default());
     }
     Ok(Json(answer).into_response())
@@ -301,7 +301,7 @@ pub(super) async fn attest(
         ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_REMOVED", error)
     })?;
     let statement =
-        Statement::of(&sealed.json).map_err(|error| ApiError::internal(error.to_string()))?;
+        Statement::of(&sealed.to_value()).map_err(|error| ApiError::internal(error.to_string()))?;
     let messages = vec![statement.signing_bytes().into()];
     let signed = app.handles.identity.sign(deadline, KeyUse::Attestation, messages).await??;
     let signed = signed.first().ok_or_else(|| ApiError::internal("no signature came"))?;

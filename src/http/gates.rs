@@ -3,13 +3,13 @@
 use axum::Json;
 use axum::extract::State;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::domain::constitution::document::Enforcement;
 use crate::domain::gate::{
-    ContentFacts, ContentType, GateEvidence, GateInput, GateVerdict, Receipt, SOURCES_MAX,
+    ContentFacts, ContentType, GateInput, GateVerdict, Receipt, SOURCES_MAX,
 };
 use crate::domain::profile::{Gate, GateProfile};
 use crate::domain::score::{Score, ScoreSource};
@@ -129,7 +129,7 @@ impl From<Receipt> for GatesChecked {
             enforcement: verdict.enforcement,
             scorer: verdict.scorer().map(|(scorer, _)| scorer),
             version: verdict.scorer().map(|(_, version)| version),
-            evidence: verdict.evidence.as_ref().map(GateEvidence::to_json),
+            evidence: verdict.evidence.as_ref().map(|it| json!(it)),
             duration_us: receipt
                 .duration(index)
                 .map_or(0, |took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),

@@ -1,16 +1,17 @@
 //! One request for an answer, whichever interface it came by: who asks, what is asked, and in whose words it
 //! is answered.
 
-use axum::Json;
+use std::fmt::Display;
+
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::try_join_all;
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
-use serde_json::Value;
 
 use crate::domain::envelope::EnvelopeId;
 use crate::domain::inference::request::{RawRequest, SEED_MAX};
+use crate::domain::json::JsonText;
 use crate::domain::rate::ClientAddr;
 use crate::http::app::{App, ClientTimeout, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
@@ -40,7 +41,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
     const CONTENT_TYPE: &str = "text/event-stream";
 
     /// A whole answer.
-    fn encode(&mut self, finished: Finished) -> Value;
+    fn encode(&mut self, finished: Finished) -> JsonText;
 
     /// The beginning of a stream whose proof will have this id.
     fn start(&mut self, id: EnvelopeId) -> String;
@@ -175,11 +176,11 @@ impl Generation {
             Ok::<_, ApiError>(answer.await??)
         });
         let answers = try_join_all(answers).await.map_err(|error| encoder.map_error(error))?;
-        let envelope = answers.first().map(|answer| answer.envelope.id);
+        let envelope = answers.first().map(|answer| answer.envelope.head.id);
         let answers = answers.into_iter().map(|answer| {
             encoder.encode(Finished { answer: *answer, preferences: preferences.clone() })
         });
-        let mut response = Json(joined(answers)).into_response();
+        let mut response = whole_response(&joined(answers.collect()));
         if let Some(envelope) = envelope {
             name_envelope(response.headers_mut(), envelope);
         }
@@ -188,7 +189,11 @@ impl Generation {
 }
 
 /// Several answers as one: the first, with the choices of the others, each of which has its proof in `bizra`.
-fn joined(mut answers: impl Iterator<Item = Value>) -> Value {
+fn joined(answers: Vec<JsonText>) -> JsonText {
+    if let [one] = answers.as_slice() {
+        return one.clone();
+    }
+    let mut answers = answers.iter().map(JsonText::to_value);
     let mut whole = answers.next().unwrap_or_default();
     for (index, mut other) in (1..).zip(answers) {
         let mut choice = other["choices"][0].take();
@@ -201,7 +206,13 @@ fn joined(mut answers: impl Iterator<Item = Value>) -> Value {
             whole["usage"][key] = (before + written).into();
         }
     }
-    whole
+    whole.into()
+}
+
+/// Sends an answer that is not streamed.
+pub(super) fn whole_response(answer: &JsonText) -> Response {
+    let json = [(CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+    (json, answer.as_str().to_owned()).into_response()
 }
 
 /// Says in the head of an answer what its proof is called.
@@ -211,7 +222,7 @@ pub(super) fn name_envelope(headers: &mut HeaderMap, id: EnvelopeId) {
 }
 
 /// A server-sent event (HTML standard, section 9.2).
-pub(super) fn event(name: Option<&str>, data: &Value) -> String {
+pub(super) fn event(name: Option<&str>, data: &dyn Display) -> String {
     // JSON has no line ends outside strings and escapes those inside.
     match name {
         Some(name) => format!("event: {name}\ndata: {data}\n\n"),

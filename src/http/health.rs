@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use serde_json::{Map, json};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
+use crate::domain::constitution::document::Enforcement;
+use crate::domain::inference::route::find_model;
 use crate::domain::inference::{ModelInfo, Tier};
+use crate::domain::json::JsonText;
 use crate::http::actors::walk;
 use crate::http::app::{App, MayKnow};
 use crate::http::error::ApiError;
@@ -24,12 +27,15 @@ use crate::messages::addr::Deadline;
 use crate::messages::supervisor::{ActorInfo, ActorState};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![group(
-        Class::Open,
-        RateLimit::Open,
-        TimeLimit::Request,
-        [routes!(health), routes!(root), routes!(live), routes!(ready)],
-    )]
+    vec![
+        group(
+            Class::Open,
+            RateLimit::Open,
+            TimeLimit::Request,
+            [routes!(health), routes!(root), routes!(live), routes!(ready)],
+        )
+        .unlogged(),
+    ]
 }
 
 /// The longest wait for the actors: a probe gives up soon, and a node that is not well has to answer before.
@@ -69,22 +75,14 @@ pub(super) struct Health {
     /// Those of them that the node failed to do: answered with 500 or more.
     requests_failed: u64,
     /// State of every actor, by its name. At most 100 ms old, like `status` and `inference_ready`.
-    #[serde(serialize_with = "states")]
     #[schema(value_type = BTreeMap<String, ActorStateName>)]
-    actors: Arc<States>,
+    actors: JsonText,
     /// Whether a prompt would be answered now.
     inference_ready: bool,
     /// Why it is not healthy, where more is to be said than which actor or backend is missing; otherwise
     /// null, as for callers from elsewhere without the token.
     #[schema(required)]
     reason: Option<String>,
-}
-
-/// State of every actor, by its name.
-type States = BTreeMap<String, &'static str>;
-
-fn states<S: Serializer>(states: &Arc<States>, serializer: S) -> Result<S::Ok, S::Error> {
-    states.as_ref().serialize(serializer)
 }
 
 /// How the node is, the worst last.
@@ -132,7 +130,7 @@ pub(super) struct HealthSnapshot {
     reason: Option<String>,
     /// Why no work should be sent here.
     refusal: Option<String>,
-    actors: Arc<States>,
+    actors: JsonText,
     is_inference_ready: bool,
 }
 
@@ -149,15 +147,17 @@ impl HealthSnapshot {
     async fn now(app: &App) -> Self {
         // Not the deadline of whoever happens to look: what is seen is told to others.
         let deadline = Deadline::after(ANSWER_WAIT.min(app.limits.request_timeout));
-        let (tree, is_inference_ready) =
-            tokio::join!(app.handles.supervisor.tree(deadline), is_inference_ready(app, deadline),);
-        let mut actors = States::new();
+        let (tree, inference) =
+            tokio::join!(app.handles.supervisor.tree(deadline), InferenceHealth::of(app, deadline));
+        let is_inference_ready = inference.is_ready;
+        let is_whole = is_inference_ready && inference.remark.is_none();
+        let mut actors = BTreeMap::new();
         let (mut condition, lost) = match &tree {
             Ok(tree) => {
                 walk(tree, &mut |actor| {
                     actors.insert(actor.name.to_string(), actor.state.as_str());
                 });
-                (HealthCondition::of(tree, is_inference_ready), "an actor is lost")
+                (HealthCondition::of(tree, is_whole), "an actor is lost")
             }
             Err(_) => (HealthCondition::Unhealthy, "the supervisor does not answer"),
         };
@@ -173,14 +173,41 @@ impl HealthSnapshot {
             (refusal, remark) = (store.refusal, store.remark.map(str::to_owned));
         }
         let refusal = lost.or(refusal);
-        let reason = refusal.clone().or(remark);
-        Self { condition, reason, refusal, actors: Arc::new(actors), is_inference_ready }
+        let reason = refusal.clone().or(remark).or(inference.remark);
+        Self { condition, reason, refusal, actors: JsonText::of(&actors), is_inference_ready }
     }
 }
 
-/// Whether a prompt would be answered now that names no model.
-pub(super) async fn is_inference_ready(app: &App, deadline: Deadline) -> bool {
-    app.handles.inference.models(deadline).await.is_ok_and(|models| would_answer(&models))
+/// What would become of a prompt that names no model.
+#[derive(Debug)]
+pub(super) struct InferenceHealth {
+    /// Whether it would be answered now.
+    pub(super) is_ready: bool,
+    /// What is wrong with the model of the meaning gate.
+    remark: Option<String>,
+}
+
+impl InferenceHealth {
+    pub(super) async fn of(app: &App, deadline: Deadline) -> Self {
+        let (models, constitution) = tokio::join!(
+            app.handles.inference.models(deadline),
+            app.handles.gate_chain.constitution(deadline)
+        );
+        let Ok(models) = models else { return Self { is_ready: false, remark: None } };
+        let terms = constitution.as_ref().ok().and_then(|it| it.document().meaning.as_ref());
+        let available = || models.iter().filter(|model| model.is_available);
+        let unjudged = terms.filter(|terms| find_model(available(), &terms.model).is_none());
+        Self {
+            is_ready: would_answer(&models)
+                && unjudged.is_none_or(|terms| terms.enforcement != Enforcement::Strict),
+            remark: unjudged.map(|terms| {
+                format!(
+                    "{}, the model of the constitution's meaning gate, is not available; see bizra models",
+                    terms.model
+                )
+            }),
+        }
+    }
 }
 
 /// Of the node's own models the first answers; of the others any one does.
@@ -213,7 +240,7 @@ pub(super) async fn health(
         uptime_seconds: app.started.elapsed().as_secs_f64(),
         requests_served: app.metrics.requests_served(),
         requests_failed: app.metrics.requests_failed(),
-        actors: Arc::clone(&sight.actors),
+        actors: sight.actors.clone(),
         inference_ready: sight.is_inference_ready,
         reason: sight.reason.clone().filter(|_| may_know),
     };

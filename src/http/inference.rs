@@ -1,7 +1,5 @@
 //! Prompts and their answers.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
@@ -13,6 +11,7 @@ use utoipa_axum::routes;
 use crate::domain::envelope::EnvelopeId;
 use crate::domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
 use crate::domain::inference::{Attempt, InferenceRequest, ModelInfo, Tier};
+use crate::domain::json::JsonText;
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::{Body, read_as};
 use crate::http::error::ApiError;
@@ -132,7 +131,7 @@ pub(super) struct GeneratedAnswer {
     pub(super) preferences: Option<Applied>,
     /// The proof.
     #[schema(value_type = EnvelopeSchema)]
-    pub(super) envelope: Value,
+    pub(super) envelope: JsonText,
 }
 
 /// One backend that was tried.
@@ -188,7 +187,7 @@ impl From<Finished> for GeneratedAnswer {
             ttft_ms: milliseconds(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
-            envelope: Arc::unwrap_or_clone(answer.envelope.json),
+            envelope: answer.envelope.json,
         }
     }
 }
@@ -225,7 +224,7 @@ pub(super) async fn generate(
 }
 
 fn asked(body: &Value) -> Result<Asked, ApiError> {
-    let request: PromptRequest = read_as(body.clone())?;
+    let request: PromptRequest = read_as(body)?;
     let raw = RawRequest {
         prompt: request.prompt,
         system: request.system,
@@ -251,8 +250,8 @@ struct EventEncoder {
 }
 
 impl ResponseEncoder for EventEncoder {
-    fn encode(&mut self, finished: Finished) -> Value {
-        json!(GeneratedAnswer::from(finished))
+    fn encode(&mut self, finished: Finished) -> JsonText {
+        JsonText::of(&GeneratedAnswer::from(finished))
     }
 
     fn start(&mut self, _: EnvelopeId) -> String {

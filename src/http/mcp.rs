@@ -133,10 +133,14 @@ async fn call(generation: Generation, params: &Value) -> Result<ToolResult, ApiE
     if name != "generate" {
         return Ok(app.handles.agents.call_tool(deadline, name, arguments, None).await??);
     }
-    let GenerateArguments { prompt, model, max_tokens } = read_as(arguments)?;
+    let GenerateArguments { prompt, model, max_tokens } = read_as(&arguments)?;
     let raw = RawRequest { prompt, model, max_tokens, ..RawRequest::default() };
     let (id, request) = (id.as_str().to_owned(), Box::new(raw.validate(&app.limits.prompts)?));
     let answer =
         app.handles.inference.generate(deadline, id, client, request, None, None).await??;
-    Ok(ToolResult { text: answer.generated.text, is_error: false, envelope: answer.envelope.id })
+    Ok(ToolResult {
+        text: answer.generated.text,
+        is_error: false,
+        envelope: answer.envelope.head.id,
+    })
 }

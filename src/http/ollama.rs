@@ -28,6 +28,7 @@ use crate::domain::inference::image::Image;
 use crate::domain::inference::request::{RawRequest, logprobs};
 use crate::domain::inference::route::find_model;
 use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use crate::domain::json::JsonText;
 use crate::domain::model_store::PullStage;
 use crate::domain::model_store::pulls::{PullInfo, PullState};
 use crate::http::app::{App, RequestClient, RequestDeadline};
@@ -293,7 +294,7 @@ fn read<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
             return Err(invalid_at("UNSUPPORTED_PARAMETER", name, error));
         }
     }
-    read_as(body)
+    read_as(&body)
 }
 
 /// Pictures in base64. `place` is where they are, up to their name.
@@ -475,8 +476,8 @@ impl OllamaEncoder {
 impl ResponseEncoder for OllamaEncoder {
     const CONTENT_TYPE: &str = "application/x-ndjson";
 
-    fn encode(&mut self, finished: Finished) -> Value {
-        self.last(finished, false)
+    fn encode(&mut self, finished: Finished) -> JsonText {
+        self.last(finished, false).into()
     }
 
     fn start(&mut self, _: EnvelopeId) -> String {

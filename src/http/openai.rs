@@ -84,8 +84,8 @@ pub(super) async fn chat(
     let elsewhere = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
     let how = GenerationParameters::read(&body, &elsewhere)?;
     let parameters = OpenAiParameters::read(&body, Endpoint::Chat)?;
-    let raw = read_as::<OpenAiTools>(body.clone())?.fill(Messages::read(&body)?.into_raw()?)?;
-    let raw = read_as::<ChatLogprobs>(body)?.fill(raw)?;
+    let raw = read_as::<OpenAiTools>(&body)?.fill(Messages::read(&body)?.into_raw()?)?;
+    let raw = read_as::<ChatLogprobs>(&body)?.fill(raw)?;
     let chunks = ChunkEncoder::new(Endpoint::Chat, &parameters);
     generation.answer(parameters.asked(how.fill(raw)?), chunks).await
 }

@@ -138,7 +138,7 @@ impl GenerationParameters {
                 return Err(error.with_details(format!("$.{name}")));
             }
         }
-        read_as(body.clone())
+        read_as(body)
     }
 
     /// Puts them into a request that has its texts.

@@ -3,8 +3,7 @@
 
 use std::mem::take;
 
-use axum::Json;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use hyper::header::HeaderValue;
 
 use crate::domain::inference::conversation::{ChatTurn, Message, Role};
@@ -14,7 +13,9 @@ use crate::domain::inference::{InferenceError, InferenceRequest};
 use crate::domain::rate::ClientAddr;
 use crate::http::auth::not_for_keys;
 use crate::http::error::{ApiError, invalid_at};
-use crate::http::generation::{Finished, Generation, ResponseEncoder, name_envelope};
+use crate::http::generation::{
+    Finished, Generation, ResponseEncoder, name_envelope, whole_response,
+};
 use crate::http::preferences::Applied;
 use crate::http::stream;
 
@@ -117,7 +118,7 @@ pub(super) async fn answer<S: ResponseEncoder>(
             tools => *tools = None,
         }
     };
-    let envelope = answer.envelope.id;
+    let envelope = answer.envelope.head.id;
     let mut response = if is_stream {
         encoder.note_model(answer.generated.model.clone(), answer.generated.prompt_tokens);
         let mut body = encoder.start(envelope);
@@ -127,7 +128,7 @@ pub(super) async fn answer<S: ResponseEncoder>(
         body += &encoder.finish(Finished { answer, preferences });
         stream::respond::<S>(envelope, body.into())
     } else {
-        Json(encoder.encode(Finished { answer, preferences })).into_response()
+        whole_response(&encoder.encode(Finished { answer, preferences }))
     };
     name_envelope(response.headers_mut(), envelope);
     if let Ok(proofs) = HeaderValue::try_from(proofs.join(", ")) {

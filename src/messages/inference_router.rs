@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::domain::envelope::{EnvelopeId, SealedEnvelope};
+use crate::domain::gate::Receipt;
 use crate::domain::inference::{
     AnswerPiece, Attempt, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
@@ -32,6 +33,8 @@ pub struct Answer {
     pub elapsed: Duration,
     /// The proof.
     pub envelope: SealedEnvelope,
+    /// The receipts of the gates that it holds, by their names there.
+    pub receipts: Vec<(&'static str, Receipt)>,
 }
 
 /// What a caller who listens learns before the answer is whole.

@@ -443,7 +443,7 @@ impl Stranger {
                 };
                 let unsigned = draft.prepare(self.key.public_key()).unwrap();
                 let signed = self.key.sign(KeyUse::Envelope, unsigned.signing_bytes());
-                let mut envelope = (*unsigned.finish(&signed).unwrap().json).clone();
+                let mut envelope = unsigned.finish(&signed).unwrap().to_value();
                 envelope["payload"]["text"] = "no".into();
                 let _ = frames.send(&WorkPiece::Envelope(envelope)).await;
                 held.push(frames);

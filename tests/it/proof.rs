@@ -199,12 +199,12 @@ async fn an_identity_that_is_activated_signs_from_then_on() {
     let idle = desk.generate(false).await;
     assert_eq!(desk.active().await, first);
     let sealed = desk.create(&draft(1, json!(1))).await.unwrap();
-    assert_eq!(sealed.json["sender"], json!(first.node_id.to_hex()));
+    assert_eq!(sealed.to_value()["sender"], json!(first.node_id.to_hex()));
     let second = desk.generate(true).await;
     // The envelope actor guesses the first key, and learns from the signature.
     let sealed = desk.create(&draft(2, json!(1))).await.unwrap();
-    assert_eq!(sealed.json["sender"], json!(second.node_id.to_hex()));
-    assert!(desk.verify(&sealed.json).await.is_valid());
+    assert_eq!(sealed.to_value()["sender"], json!(second.node_id.to_hex()));
+    assert!(desk.verify(&sealed.to_value()).await.is_valid());
     inject_fault(&desk.root, "identity", Fault::Kill).await;
     let listed = desk.ask(|reply| IdentityMsg::List { reply }).await;
     assert_eq!(listed[0], second);
@@ -236,20 +236,20 @@ async fn an_envelope_is_made_once_logged_and_found_after_a_restart() {
     let desk = desk().await;
     let draft = draft(1, json!({ "text": "hi", "score": 2.0 }));
     let sealed = desk.create(&draft).await.unwrap();
-    assert!(desk.verify(&sealed.json).await.is_valid());
+    assert!(desk.verify(&sealed.to_value()).await.is_valid());
     let constitution = domain_separated_digest(b"constitution");
-    assert_eq!(sealed.json["constitution"], json!(constitution.to_hex()));
+    assert_eq!(sealed.to_value()["constitution"], json!(constitution.to_hex()));
     inject_fault(&desk.root, "envelope", Fault::Kill).await;
     // Asked again, also by another key, it is the same envelope.
     desk.generate(true).await;
     let again = desk.create(&draft).await.unwrap();
-    assert_eq!(again.json["signature"], sealed.json["signature"]);
-    let id = sealed.id;
+    assert_eq!(again.to_value()["signature"], sealed.to_value()["signature"]);
+    let id = sealed.head.id;
     let found = desk.say(|reply| EnvelopeMsg::Find { id, reply }).await.unwrap().unwrap();
-    assert_eq!(found.head, EnvelopeHead::of(&sealed).unwrap());
+    assert_eq!(found.head, sealed.head);
     let found = found.envelope.unwrap();
-    assert_eq!(found.json["signature"], sealed.json["signature"]);
-    assert!(desk.verify(&found.json).await.is_valid());
+    assert_eq!(found.to_value()["signature"], sealed.to_value()["signature"]);
+    assert!(desk.verify(&found.to_value()).await.is_valid());
     let other = EnvelopeDraft { payload: json!("other"), ..draft };
     assert!(matches!(desk.create(&other).await, Err(SealError::Invalid(_))));
     let id = EnvelopeId([9; 16]);
@@ -260,7 +260,7 @@ async fn an_envelope_is_made_once_logged_and_found_after_a_restart() {
 async fn a_large_envelope_is_made_and_checked_like_a_small_one() {
     let desk = desk().await;
     let sealed = desk.create(&draft(1, json!({ "text": "x".repeat(900_000) }))).await.unwrap();
-    assert!(desk.verify(&sealed.json).await.is_valid());
+    assert!(desk.verify(&sealed.to_value()).await.is_valid());
     let too_large = draft(2, json!("x".repeat(1 << 20)));
     assert!(matches!(desk.create(&too_large).await, Err(SealError::Invalid(_))));
 }
@@ -269,15 +269,15 @@ async fn a_large_envelope_is_made_and_checked_like_a_small_one() {
 async fn an_envelope_is_consumed_once_also_over_restarts() {
     let desk = desk().await;
     let sealed = desk.create(&draft(1, json!(1))).await.unwrap();
-    let first = desk.consume(&sealed.json).await;
+    let first = desk.consume(&sealed.to_value()).await;
     assert!(first.is_valid(), "{first:?}");
     for fault in [Fault::Panic, Fault::Kill, Fault::Stop] {
-        assert_eq!(desk.consume(&sealed.json).await.code, Some(RejectCode::RejectReplay));
+        assert_eq!(desk.consume(&sealed.to_value()).await.code, Some(RejectCode::RejectReplay));
         inject_fault(&desk.root, "envelope", fault).await;
     }
-    assert_eq!(desk.consume(&sealed.json).await.code, Some(RejectCode::RejectReplay));
+    assert_eq!(desk.consume(&sealed.to_value()).await.code, Some(RejectCode::RejectReplay));
     // Checking is not consuming.
-    assert!(desk.verify(&sealed.json).await.is_valid());
+    assert!(desk.verify(&sealed.to_value()).await.is_valid());
 }
 
 #[tokio::test]
@@ -303,10 +303,10 @@ async fn of_many_at_once_exactly_one_consumes() {
 async fn what_does_not_verify_leaves_no_trace_in_the_window() {
     let desk = desk().await;
     let sealed = desk.create(&draft(1, json!(1))).await.unwrap();
-    let mut forged = Value::clone(&sealed.json);
+    let mut forged = sealed.to_value();
     forged["signature"] = json!("00".repeat(64));
     assert_eq!(desk.consume(&forged).await.code, Some(RejectCode::RejectSignature));
-    assert!(desk.consume(&sealed.json).await.is_valid());
+    assert!(desk.consume(&sealed.to_value()).await.is_valid());
 }
 
 #[tokio::test]
@@ -320,9 +320,9 @@ async fn only_the_addressee_consumes() {
     let theirs = desk.create(&theirs).await.unwrap();
     // Still this node, after its identity was changed.
     desk.generate(true).await;
-    assert!(desk.consume(&mine.json).await.is_valid());
-    assert_eq!(desk.consume(&theirs.json).await.code, Some(RejectCode::RejectAudience));
-    assert!(desk.verify(&theirs.json).await.is_valid());
+    assert!(desk.consume(&mine.to_value()).await.is_valid());
+    assert_eq!(desk.consume(&theirs.to_value()).await.code, Some(RejectCode::RejectAudience));
+    assert!(desk.verify(&theirs.to_value()).await.is_valid());
 }
 
 #[tokio::test]
@@ -333,38 +333,37 @@ async fn a_full_window_refuses_and_can_be_tried_again() {
     let long = EnvelopeDraft { ttl_s: 3600, ..draft(2, json!(1)) };
     let first = desk.create(&draft(1, json!(1))).await.unwrap();
     let second = desk.create(&long).await.unwrap();
-    assert!(desk.consume(&first.json).await.is_valid());
-    let full = desk.consume(&second.json).await;
+    assert!(desk.consume(&first.to_value()).await.is_valid());
+    let full = desk.consume(&second.to_value()).await;
     assert_eq!(full.code, Some(RejectCode::RejectQuota));
     // When the first has expired there is room, and a clock set back does not bring it to life.
     CLOCK.store(NOW_MS + 91_000, Ordering::SeqCst);
-    assert!(desk.consume(&second.json).await.is_valid());
+    assert!(desk.consume(&second.to_value()).await.is_valid());
     inject_fault(&desk.root, "envelope", Fault::Kill).await;
     CLOCK.store(NOW_MS, Ordering::SeqCst);
-    assert_eq!(desk.consume(&first.json).await.code, Some(RejectCode::RejectExpired));
+    assert_eq!(desk.consume(&first.to_value()).await.code, Some(RejectCode::RejectExpired));
 }
 
 #[tokio::test]
 async fn parents_are_looked_up_in_the_log() {
     let desk = desk().await;
     let parent = desk.create(&draft(1, json!("parent"))).await.unwrap();
-    let known =
-        Parent { id: parent.id, content_hash: EnvelopeHead::of(&parent).unwrap().content_hash };
+    let known = Parent { id: parent.head.id, content_hash: parent.head.content_hash };
     let foreign = Parent { id: EnvelopeId([8; 16]), content_hash: [0; 32] };
     let lie = Parent { content_hash: [0; 32], ..known.clone() };
     let child = |id, provenance| EnvelopeDraft { provenance, ..draft(id, json!("child")) };
     let detail = |report: &VerifyReport| report.checks.last().unwrap().detail.clone().unwrap();
 
     let sealed = desk.create(&child(2, vec![known.clone()])).await.unwrap();
-    let report = desk.verify(&sealed.json).await;
+    let report = desk.verify(&sealed.to_value()).await;
     assert_eq!((report.is_valid(), detail(&report)), (true, "resolved: 1 of 1 parents".into()));
 
     let sealed = desk.create(&child(3, vec![known, foreign])).await.unwrap();
-    let report = desk.consume(&sealed.json).await;
+    let report = desk.consume(&sealed.to_value()).await;
     assert_eq!((report.is_valid(), detail(&report)), (true, "unresolved: 1 of 2 parents".into()));
 
     let sealed = desk.create(&child(4, vec![lie])).await.unwrap();
-    assert_eq!(desk.verify(&sealed.json).await.code, Some(RejectCode::RejectHashMismatch));
+    assert_eq!(desk.verify(&sealed.to_value()).await.code, Some(RejectCode::RejectHashMismatch));
 }
 
 #[tokio::test]
@@ -374,8 +373,8 @@ async fn nothing_is_promised_when_the_store_cannot_write() {
     desk.store.stop_writing();
     let refused = desk.create(&draft(2, json!(1))).await;
     assert!(matches!(refused, Err(SealError::Unavailable(_))), "{refused:?}");
-    assert_eq!(desk.consume(&sealed.json).await.code, Some(RejectCode::RejectInternal));
-    assert!(desk.verify(&sealed.json).await.is_valid());
+    assert_eq!(desk.consume(&sealed.to_value()).await.code, Some(RejectCode::RejectInternal));
+    assert!(desk.verify(&sealed.to_value()).await.is_valid());
 }
 
 #[tokio::test]
@@ -389,7 +388,7 @@ async fn near_a_full_disk_no_envelope_is_made_and_consuming_goes_on() {
     let unsigned = draft(1, json!(1)).prepare(key.public_key()).unwrap();
     let signed = key.sign(KeyUse::Envelope, unsigned.signing_bytes());
     let sealed = unsigned.finish(&signed).unwrap();
-    assert!(desk.consume(&sealed.json).await.is_valid());
+    assert!(desk.consume(&sealed.to_value()).await.is_valid());
 }
 
 #[tokio::test]
@@ -398,24 +397,24 @@ async fn a_harmful_message_is_refused_and_its_sender_pays_once_for_it() {
     let leak = json!({ "note": "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp\n\
                                 -----END PRIVATE KEY-----\n" });
     let bad = desk.create(&draft(1, leak.clone())).await.unwrap();
-    assert!(desk.verify(&bad.json).await.is_valid(), "verifying judges no content");
-    let report = desk.consume(&bad.json).await;
+    assert!(desk.verify(&bad.to_value()).await.is_valid(), "verifying judges no content");
+    let report = desk.consume(&bad.to_value()).await;
     assert_eq!(report.code, Some(RejectCode::RejectGateIhsan), "{report:?}");
     assert!(!report.error.unwrap().contains("MC4CAQ"));
     // Whoever repeats it costs its sender nothing.
     for _ in 0..9 {
-        assert_eq!(desk.consume(&bad.json).await.code, Some(RejectCode::RejectReplay));
+        assert_eq!(desk.consume(&bad.to_value()).await.code, Some(RejectCode::RejectReplay));
     }
     let good = desk.create(&draft(2, json!({ "x": 0.9396554707778659 }))).await.unwrap();
-    assert!(desk.consume(&good.json).await.is_valid());
+    assert!(desk.consume(&good.to_value()).await.is_valid());
     // Each costs a quarter of the trust, of which a quarter must be left.
     for id in 3..6 {
         let bad = desk.create(&draft(id, leak.clone())).await.unwrap();
-        let code = desk.consume(&bad.json).await.code;
+        let code = desk.consume(&bad.to_value()).await.code;
         assert_eq!(code, Some(RejectCode::RejectGateIhsan), "{id}");
     }
     let good = desk.create(&draft(6, json!("hello"))).await.unwrap();
-    let report = desk.consume(&good.json).await;
+    let report = desk.consume(&good.to_value()).await;
     assert_eq!(report.code, Some(RejectCode::RejectGateRate), "{report:?}");
     assert_eq!(report.checks.last().unwrap().check, "gates");
 }

@@ -33,7 +33,7 @@ pub(crate) struct PCIEnvelope {
 impl PCIEnvelope {
     /// One that was just sealed.
     pub(crate) fn made(sealed: &SealedEnvelope) -> Self {
-        Self { fields: Value::clone(&sealed.json), json: sealed.json.to_string() }
+        Self { fields: sealed.to_value(), json: sealed.json.to_string() }
     }
 }
 
@@ -250,9 +250,7 @@ fn seal(identity: &NodeIdentity, draft: EnvelopeDraft) -> Result<PCIEnvelope> {
     let unsigned = draft.prepare(identity.public()).map_err(refused)?;
     let signed = identity.signed(KeyUse::Envelope, unsigned.signing_bytes());
     let sealed = unsigned.finish(&signed).map_err(refused)?;
-    let json = sealed.json.to_string();
-    let fields = std::sync::Arc::unwrap_or_clone(sealed.json);
-    Ok(PCIEnvelope { fields, json })
+    Ok(PCIEnvelope::made(&sealed))
 }
 
 fn check(

@@ -1,7 +1,7 @@
 //! What one gate said.
 
 use bizra_omega::domain::constitution::document::Enforcement;
-use bizra_omega::domain::gate::{GateEvidence, GateVerdict};
+use bizra_omega::domain::gate::GateVerdict;
 use bizra_omega::domain::profile::Gate;
 use bizra_omega::domain::score::Score;
 use pyo3::prelude::*;
@@ -89,7 +89,7 @@ impl GateResult {
     /// What the judgement rests on: a dictionary, text, or None. Never holds content.
     #[getter]
     fn evidence<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let evidence = self.0.evidence.as_ref().map(GateEvidence::to_json).unwrap_or_default();
+        let evidence = serde_json::json!(self.0.evidence);
         to_python(py, &evidence)
     }
 

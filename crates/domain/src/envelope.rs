@@ -5,15 +5,15 @@
 //! verifies. Making is here; checking is in `envelope::verify`.
 
 use std::fmt;
-use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::bytes;
 use crate::digest::{Digest, domain_separated_digest};
 use crate::id::NodeId;
 use crate::identity::{KeyUse, PublicKey, Signed};
-use crate::json::{JsonError, canonical, canonical_within};
+use crate::json::{JsonError, JsonText, canonical};
 use crate::tlog::Hash;
 
 pub mod log;
@@ -113,7 +113,7 @@ pub struct EnvelopeDraft {
     /// Digest of the constitution it is made under.
     pub constitution: Digest,
     /// The receipt of the gates that judged the payload.
-    pub gates: Option<Value>,
+    pub gates: Option<JsonText>,
     /// Any I-JSON value.
     pub payload: Value,
 }
@@ -138,12 +138,13 @@ impl EnvelopeDraft {
         })?;
         let payload = canonical(&self.payload).map_err(|error| unfit("payload", error))?;
         bounded("payload", &payload, PAYLOAD_BYTES_MAX)?;
-        if self.gates.as_ref().is_some_and(|gates| !gates.is_object()) {
+        if self.gates.as_ref().is_some_and(|gates| !gates.as_str().starts_with('{')) {
             return Err(invalid("gates is not an object".to_owned()));
         }
         let header = SignedHeader {
             id: self.id,
             timestamp,
+            timestamp_ms: self.timestamp_ms,
             ttl_s: self.ttl_s,
             audience: self.audience,
             content_hash: domain_separated_digest(&payload),
@@ -161,19 +162,22 @@ impl EnvelopeDraft {
 struct SignedHeader {
     id: EnvelopeId,
     timestamp: String,
+    timestamp_ms: i64,
     ttl_s: u32,
     audience: Option<NodeId>,
     content_hash: Digest,
     provenance: Vec<Parent>,
     constitution: Digest,
-    gates: Option<Value>,
+    gates: Option<JsonText>,
 }
 
 impl SignedHeader {
-    /// The canonical form of the header fields of [`SignedHeader::into_json`], written in the order that
+    /// The canonical form of the header fields of [`Shown`], written in the order that
     /// it has. All text in it is plain: hex digits and names.
     fn canonical(&self, key: &PublicKey) -> Result<Vec<u8>, SealError> {
-        let mut out = Vec::with_capacity(HEADER_BYTES + PARENT_BYTES * self.provenance.len());
+        let gates_bytes = self.gates.as_ref().map_or(0, |gates| gates.as_str().len());
+        let mut out =
+            Vec::with_capacity(HEADER_BYTES + gates_bytes + PARENT_BYTES * self.provenance.len());
         out.extend_from_slice(b"{\"audience\":");
         match self.audience {
             None => out.extend_from_slice(b"null"),
@@ -185,8 +189,10 @@ impl SignedHeader {
         quoted(&mut out, &[&self.content_hash.to_hex()]);
         out.extend_from_slice(b",\"gates\":");
         let before = out.len();
-        canonical_within(self.gates.as_ref().unwrap_or(&Value::Null), 1, &mut out)
-            .map_err(|error| unfit("gates", error))?;
+        match &self.gates {
+            None => out.extend_from_slice(b"null"),
+            Some(gates) => gates.canonical_within(1, &mut out).map_err(|it| unfit("gates", it))?,
+        }
         bounded("gates", &out[before..], GATES_BYTES_MAX)?;
         out.extend_from_slice(b",\"id\":");
         quoted(&mut out, &[ID_PREFIX, &bytes::to_hex(&self.id.0)]);
@@ -213,29 +219,24 @@ impl SignedHeader {
         out.push(b'}');
         Ok(out)
     }
+}
 
-    /// The fields of the header, in the order in which an envelope is shown.
-    fn into_json(self, key: &PublicKey) -> Map<String, Value> {
-        let parent = |parent: &Parent| {
-            let content_hash = bytes::to_hex(&parent.content_hash);
-            json!({ "id": parent.id.to_string(), "content_hash": content_hash })
-        };
-        let provenance: Vec<Value> = self.provenance.iter().map(parent).collect();
-        let mut fields = Map::with_capacity(verify::FIELDS.len() + 1);
-        let mut put = |name: &str, value: Value| fields.insert(name.to_owned(), value);
-        put("id", Value::String(self.id.to_string()));
-        put("version", Value::String(VERSION.to_owned()));
-        put("sender", Value::String(key.node_id().to_hex()));
-        put("public_key", Value::String(key.to_hex()));
-        put("timestamp", Value::String(self.timestamp));
-        put("ttl", Value::from(self.ttl_s));
-        put("audience", self.audience.map_or(Value::Null, |node| Value::String(node.to_hex())));
-        put("content_hash", Value::String(self.content_hash.to_hex()));
-        put("provenance", Value::Array(provenance));
-        put("constitution", Value::String(self.constitution.to_hex()));
-        put("gates", self.gates.unwrap_or(Value::Null));
-        fields
-    }
+/// The fields of an envelope, in the order in which they are shown.
+#[derive(Serialize)]
+struct Shown {
+    id: String,
+    version: &'static str,
+    sender: String,
+    public_key: String,
+    timestamp: String,
+    ttl: u32,
+    audience: Option<String>,
+    content_hash: String,
+    provenance: Vec<Value>,
+    constitution: String,
+    gates: Option<JsonText>,
+    payload: Value,
+    signature: String,
 }
 
 fn quoted(out: &mut Vec<u8>, parts: &[&str]) {
@@ -285,28 +286,55 @@ impl Unsigned {
         if signed.public_key != self.key {
             return Err(SealError::Unavailable("the active identity changed".to_owned()));
         }
-        let id = self.header.id;
-        let mut fields = self.header.into_json(&self.key);
-        fields.insert("payload".to_owned(), self.payload);
-        fields.insert("signature".to_owned(), Value::String(signed.signature.to_hex()));
-        Ok(SealedEnvelope { id, json: Arc::new(Value::Object(fields)) })
+        let Self { key, header, payload, .. } = self;
+        let parent = |parent: &Parent| {
+            let content_hash = bytes::to_hex(&parent.content_hash);
+            json!({ "id": parent.id.to_string(), "content_hash": content_hash })
+        };
+        let json = JsonText::of(&Shown {
+            id: header.id.to_string(),
+            version: VERSION,
+            sender: key.node_id().to_hex(),
+            public_key: key.to_hex(),
+            timestamp: header.timestamp,
+            ttl: header.ttl_s,
+            audience: header.audience.map(|node| node.to_hex()),
+            content_hash: header.content_hash.to_hex(),
+            provenance: header.provenance.iter().map(parent).collect(),
+            constitution: header.constitution.to_hex(),
+            gates: header.gates,
+            payload,
+            signature: signed.signature.to_hex(),
+        });
+        let head = EnvelopeHead {
+            id: header.id,
+            at_ms: header.timestamp_ms,
+            content_hash: *header.content_hash.as_bytes(),
+            constitution: *header.constitution.as_bytes(),
+            public_key: *key.as_bytes(),
+        };
+        Ok(SealedEnvelope { head, json })
     }
 }
 
 /// A finished envelope.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SealedEnvelope {
-    /// Its id.
-    pub id: EnvelopeId,
-    /// The whole object, as in `pci.md`.
-    pub json: Arc<Value>,
+    /// Its id, and who made it when and of what.
+    pub head: EnvelopeHead,
+    /// The whole object, as in `pci.md`, in one line.
+    pub json: JsonText,
 }
 
 impl SealedEnvelope {
-    /// The whole object in one line of JSON.
+    /// The bytes of its JSON.
     pub fn to_bytes(&self) -> Vec<u8> {
-        // A JSON value is always written.
-        serde_json::to_vec(&*self.json).unwrap_or_default()
+        self.json.as_str().into()
+    }
+
+    /// Builds the tree of its JSON.
+    pub fn to_value(&self) -> Value {
+        self.json.to_value()
     }
 
     /// Reads back what [`SealedEnvelope::to_bytes`] wrote to a place that is trusted: nothing is verified.
@@ -316,16 +344,14 @@ impl SealedEnvelope {
     pub fn from_trusted_bytes(bytes: &[u8]) -> Result<Self, String> {
         let json = crate::json::parse_nested(bytes, verify::DOCUMENT_DEPTH_MAX)
             .map_err(|error| error.to_string())?;
-        let id = json.get("id").and_then(Value::as_str).and_then(EnvelopeId::from_text);
-        let id = id.ok_or("it has no envelope id")?;
-        Ok(Self { id, json: Arc::new(json) })
+        Ok(Self { head: EnvelopeHead::of(&json)?, json: json.into() })
     }
 
     /// Whether both were sealed from one draft, whichever key sealed them: the question when an id
     /// comes again.
     pub fn is_of_the_draft_of(&self, other: &Self) -> bool {
         let fields = |sealed: &Self| {
-            let mut fields = sealed.json.as_object().cloned().unwrap_or_default();
+            let Value::Object(mut fields) = sealed.to_value() else { return None };
             for name in ["sender", "public_key", "signature"] {
                 fields.remove(name);
             }

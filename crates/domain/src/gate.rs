@@ -12,7 +12,7 @@ mod run;
 use std::fmt;
 
 use bytes::Bytes;
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 
 pub use crate::gate::receipt::Receipt;
 pub use crate::gate::run::{run, run_timed};
@@ -218,17 +218,21 @@ impl GateEvidence {
             }
         }
     }
+}
 
-    /// For receipts and answers: an object, or text. Never holds content.
-    pub fn to_json(&self) -> Value {
+/// For receipts and answers: an object, or text. Never holds content.
+impl Serialize for GateEvidence {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Fault(_) | Self::Standing(_) | Self::Unmeasured(_) => json!(self.to_string()),
-            Self::Harm(harm) | Self::Veto(harm) => harm.evidence(),
-            Self::Ihsan(assessment, _) => assessment.evidence(),
-            Self::Safety => ihsan::harmless().evidence(),
-            Self::Snr(snr) => snr.evidence(),
-            Self::Fate(certificate) => certificate.to_json(),
-            Self::Meaning(reading) => json!(reading),
+            Self::Fault(_) | Self::Standing(_) | Self::Unmeasured(_) => {
+                serializer.collect_str(self)
+            }
+            Self::Harm(harm) | Self::Veto(harm) => harm.evidence().serialize(serializer),
+            Self::Ihsan(assessment, _) => assessment.serialize(serializer),
+            Self::Safety => ihsan::harmless().serialize(serializer),
+            Self::Snr(snr) => snr.evidence().serialize(serializer),
+            Self::Fate(certificate) => certificate.to_json().serialize(serializer),
+            Self::Meaning(reading) => reading.serialize(serializer),
         }
     }
 }

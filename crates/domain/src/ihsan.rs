@@ -9,8 +9,9 @@ pub mod contract;
 mod reading;
 mod verify;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde::ser::SerializeMap;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::harm::Harm;
@@ -222,42 +223,52 @@ impl Assessment {
         }
     }
 
-    /// What a receipt says about it: every dimension with its value and why, coverage, and the
-    /// names of those that are not verified.
-    pub fn evidence(&self) -> Value {
-        let mut dimensions = Map::new();
-        for dimension in Dimension::ALL {
-            let entry = match &self.evidence[dimension as usize] {
-                Ok((value, evidence)) => json!({
-                    "weight": dimension.weight(),
-                    "value": value,
-                    "evidence": evidence.to_json(),
-                }),
-                Err(reason) => json!({
-                    "weight": dimension.weight(),
-                    "value": null,
-                    "unverified": reason.to_string(),
-                }),
-            };
-            dimensions.insert(dimension.as_str().into(), entry);
-        }
-        let unverified: Vec<&str> = self.unverified().map(Dimension::as_str).collect();
-        let mut json = json!({
-            "scorer": SCORER,
-            "version": VERSION,
-            "score": self.score(),
-            "coverage": self.coverage(),
-            "unverified": unverified,
-        });
-        // Moved in; `json!` would copy it.
-        json["dimensions"] = dimensions.into();
-        json
-    }
-
     fn verified(&self) -> impl Iterator<Item = (Dimension, Score)> + '_ {
         Dimension::ALL
             .into_iter()
             .filter_map(|dimension| self.value(dimension).map(|value| (dimension, value)))
+    }
+}
+
+/// What a receipt says about it: every dimension with its value and why, coverage, and the
+/// names of those that are not verified.
+impl Serialize for Assessment {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let unverified: Vec<&str> = self.unverified().map(Dimension::as_str).collect();
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("scorer", SCORER)?;
+        map.serialize_entry("version", VERSION)?;
+        map.serialize_entry("score", &self.score())?;
+        map.serialize_entry("coverage", &self.coverage())?;
+        map.serialize_entry("unverified", &unverified)?;
+        map.serialize_entry("dimensions", &Dimensions(self))?;
+        map.end()
+    }
+}
+
+struct Dimensions<'a>(&'a Assessment);
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum DimensionEntry {
+    Verified { weight: u32, value: Score, evidence: Value },
+    Unverified { weight: u32, value: (), unverified: String },
+}
+
+impl Serialize for Dimensions<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(Dimension::ALL.into_iter().map(|dimension| {
+            let weight = dimension.weight();
+            let entry = match self.0.evidence[dimension as usize] {
+                Ok((value, evidence)) => {
+                    DimensionEntry::Verified { weight, value, evidence: evidence.to_json() }
+                }
+                Err(reason) => {
+                    DimensionEntry::Unverified { weight, value: (), unverified: reason.to_string() }
+                }
+            };
+            (dimension.as_str(), entry)
+        }))
     }
 }
 

@@ -6,11 +6,13 @@
 
 mod read;
 mod scan;
+mod text;
 mod write;
 
 use serde_json::{Number, Value};
 
 use self::read::{JsonReader, Nothing, TreeBuilder};
+pub use self::text::JsonText;
 
 /// Nested arrays and objects in a value. Deep enough for any document people write, and small
 /// enough for recursion on any stack.
@@ -110,21 +112,8 @@ fn text(bytes: &[u8]) -> Result<&str, JsonError> {
 /// [`JsonError`] for what [`parse`] would not have read: numbers out of range, too much nesting.
 pub fn canonical(value: &Value) -> Result<Vec<u8>, JsonError> {
     let mut out = Vec::with_capacity(CANONICAL_BYTES);
-    canonical_within(value, 0, &mut out)?;
+    write::value(value, DEPTH_MAX, &mut out).map_err(|problem| JsonError { problem, at: None })?;
     Ok(out)
-}
-
-/// As [`canonical`], into text that has begun and in which the value lies `depth` levels deep.
-///
-/// # Errors
-/// As [`canonical`]; part of the value may have been written by then.
-pub(super) fn canonical_within(
-    value: &Value,
-    depth: usize,
-    out: &mut Vec<u8>,
-) -> Result<(), JsonError> {
-    write::value(value, DEPTH_MAX.saturating_sub(depth), out)
-        .map_err(|problem| JsonError { problem, at: None })
 }
 
 fn check_number(number: &Number) -> Result<(), JsonProblem> {

@@ -73,6 +73,6 @@ impl PlaceService {
             "text": text, "is_error": is_error,
         });
         let envelope = self.seal(payload, cause.as_ref().map(proof_of).as_slice()).await?;
-        Ok(ToolResult { text, is_error, envelope: envelope.id })
+        Ok(ToolResult { text, is_error, envelope: envelope.head.id })
     }
 }

@@ -10,7 +10,7 @@ impl EnvelopeService {
         match outcome {
             Ok(sealed) => {
                 self.meter.made();
-                self.publish(EnvelopeEvent::Made { id: sealed.id.to_string() });
+                self.publish(EnvelopeEvent::Made { id: sealed.head.id.to_string() });
             }
             Err(error) => self.meter.not_made(match error {
                 SealError::Invalid(_) => "invalid",

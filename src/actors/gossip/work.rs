@@ -101,7 +101,7 @@ impl Federation {
         }
         let failed = |reason: String| WorkFailure::Failed { reason };
         let answer = answer.map_err(|error| failed(error.to_string()))??;
-        let envelope = WorkPiece::Envelope((*answer.envelope.json).clone());
+        let envelope = WorkPiece::Envelope(answer.envelope.to_value());
         frames.send(&envelope).await.map_err(|error| failed(error.to_string()))
     }
 }

@@ -312,7 +312,7 @@ mod tests {
         };
         let unsigned = draft.prepare(key.public_key()).unwrap();
         let signed = key.sign(KeyUse::Envelope, unsigned.signing_bytes());
-        (*unsigned.finish(&signed).unwrap().json).clone()
+        unsigned.finish(&signed).unwrap().to_value()
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! What an answer's envelope says.
 
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use crate::clock;
@@ -10,6 +11,7 @@ use crate::domain::inference::conversation::{Form, Role};
 use crate::domain::inference::logprobs::logprobs_digest;
 use crate::domain::inference::tools::ToolCall;
 use crate::domain::inference::{Attempt, Generated, InferenceError, InferenceRequest, Tier};
+use crate::domain::json::JsonText;
 
 /// An answer is checked when it comes or never; an hour is the longest an envelope lives.
 const TTL_S: u32 = 3600;
@@ -48,20 +50,9 @@ impl AnswerProof<'_> {
             audience: None,
             provenance: self.generated.parent.iter().cloned().collect(),
             constitution: receipt.constitution_digest(),
-            gates: Some(self.gates()),
+            gates: Some(JsonText::of(&Receipts(self))),
             payload: self.payload()?,
         })
-    }
-
-    /// What was judged: the prompt as `input`, the system text, the history (the texts of its turns
-    /// with empty lines between) and the tools, the answer as `output`, its `calls` and its `thoughts`. What was not there
-    /// is absent, but for the system text, which is null.
-    fn gates(&self) -> Value {
-        let mut gates = json!({ "system": null });
-        for (name, receipt) in self.input.iter().chain(self.output) {
-            gates[*name] = receipt.to_json();
-        }
-        gates
     }
 
     /// Prompt, system text and history are named by hash: who has them can check, nobody else can
@@ -72,9 +63,9 @@ impl AnswerProof<'_> {
         let mut payload = json!({
             "type": "inference",
             "request_id": self.request_id,
-            "prompt_hash": asked["prompt_hash"],
-            "system_hash": asked["system_hash"],
-            "parameters": asked["parameters"],
+            "prompt_hash": null,
+            "system_hash": null,
+            "parameters": null,
             "model": generated.model,
             "model_digest": generated.model_digest,
             "tier": self.tier.as_str(),
@@ -104,12 +95,29 @@ impl AnswerProof<'_> {
             let digest = digest.map_err(|error| InferenceError::Failed(error.to_string()))?;
             payload["logprobs_hash"] = digest.to_hex().into();
         }
-        for key in [HISTORY_HASH, FORM, PROMPT_ROLE, TOOLS_HASH, FORMAT_HASH] {
+        // Moved in; `json!` would copy them.
+        let always = ["prompt_hash", "system_hash", "parameters"];
+        for key in
+            always.into_iter().chain([HISTORY_HASH, FORM, PROMPT_ROLE, TOOLS_HASH, FORMAT_HASH])
+        {
             if let Some(value) = asked.get_mut(key) {
                 payload[key] = value.take();
             }
         }
         Ok(payload)
+    }
+}
+
+/// What was judged: the prompt as `input`, the system text, the history (the texts of its turns
+/// with empty lines between) and the tools, the answer as `output`, its `calls` and its `thoughts`. What was not there
+/// is absent, but for the system text, which is null.
+struct Receipts<'a>(&'a AnswerProof<'a>);
+
+impl Serialize for Receipts<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let all = self.0.input.iter().chain(self.0.output).map(|(name, it)| (*name, Some(it)));
+        let system = all.clone().find(|(name, _)| *name == "system").unwrap_or(("system", None));
+        serializer.collect_map([system].into_iter().chain(all.filter(|it| it.0 != system.0)))
     }
 }
 

@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn a_proof_holds_for_the_text_that_was_signed_and_no_other() {
         let sealed = seal(envelope(json!({ "text": "hi", "model": "m" })));
-        let proof = json!({ "envelope": *sealed.json, "tokens_per_second": 41.6 });
+        let proof = json!({ "envelope": sealed.to_value(), "tokens_per_second": 41.6 });
         let now = Timestamp::from_millisecond(NOW_MS).unwrap();
         let (said, is_valid) = judged(&proof, "hi", now);
         assert!(is_valid && said.ends_with(" valid, m, 42 tokens/s"), "{said}");

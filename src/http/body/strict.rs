@@ -10,17 +10,17 @@ use crate::domain::json::INTEGER_MAX;
 
 /// A value that is read so.
 #[derive(Debug)]
-pub(super) struct Strict(pub(super) Value);
+pub(super) struct Strict<'v>(pub(super) &'v Value);
 
-impl Strict {
-    /// `3.0` is the integer 3 (JSON Schema 2020-12, section 6.1.1).
-    fn integer(self) -> Value {
+impl Strict<'_> {
+    /// The integer that is written with a fraction: `3.0` is 3 (JSON Schema 2020-12, section 6.1.1).
+    fn integer(&self) -> Option<Value> {
         #[expect(clippy::cast_precision_loss, reason = "exact: it is below 2^53")]
         let is_safe = |number: f64| number.fract() == 0.0 && number.abs() <= INTEGER_MAX as f64;
         match self.0.as_f64() {
             #[expect(clippy::cast_possible_truncation, reason = "it has no fraction, and fits")]
-            Some(number) if self.0.is_f64() && is_safe(number) => Value::from(number as i64),
-            _ => self.0,
+            Some(number) if self.0.is_f64() && is_safe(number) => Some(Value::from(number as i64)),
+            _ => None,
         }
     }
 }
@@ -28,24 +28,27 @@ impl Strict {
 macro_rules! integers {
     ($($name:ident)+) => {$(
         fn $name<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-            self.integer().$name(visitor)
+            match self.integer() {
+                Some(integer) => integer.$name(visitor),
+                None => self.0.$name(visitor),
+            }
         }
     )+};
 }
 
-impl<'de> Deserializer<'de> for Strict {
+impl<'de> Deserializer<'de> for Strict<'de> {
     type Error = Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.0 {
             Value::Array(items) => {
-                let mut items = SeqDeserializer::new(items.into_iter().map(Strict));
+                let mut items = SeqDeserializer::new(items.iter().map(Strict));
                 let value = visitor.visit_seq(&mut items)?;
                 items.end()?;
                 Ok(value)
             }
             Value::Object(keys) => {
-                let keys = keys.into_iter().map(|(key, value)| (key, Strict(value)));
+                let keys = keys.iter().map(|(key, value)| (key.as_str(), Strict(value)));
                 let mut keys = MapDeserializer::new(keys);
                 let value = visitor.visit_map(&mut keys)?;
                 keys.end()?;
@@ -91,6 +94,11 @@ impl<'de> Deserializer<'de> for Strict {
         self.0.deserialize_enum(name, variants, visitor)
     }
 
+    /// A request is read in parts, each of which leaves out most of it.
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
     integers! {
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
@@ -98,11 +106,11 @@ impl<'de> Deserializer<'de> for Strict {
 
     forward_to_deserialize_any! {
         bool f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map
-        identifier ignored_any
+        identifier
     }
 }
 
-impl IntoDeserializer<'_, Error> for Strict {
+impl<'de> IntoDeserializer<'de, Error> for Strict<'de> {
     type Deserializer = Self;
 
     fn into_deserializer(self) -> Self {
@@ -133,7 +141,7 @@ mod tests {
     }
 
     fn read(value: Value) -> Result<Form, String> {
-        Form::deserialize(Strict(value)).map_err(|error| error.to_string())
+        Form::deserialize(Strict(&value)).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -4,20 +4,31 @@
 //! ended, with all log probabilities if they were asked for and with the proof in `bizra`, then the usage if it was
 //! asked for, then `[DONE]`. Chunks name the model that was asked for until a backend has taken it up.
 
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::domain::envelope::EnvelopeId;
+use crate::domain::json::JsonText;
 use crate::http::error::ApiError;
 use crate::http::error_shape;
 use crate::http::generation::{Finished, ResponseEncoder, event};
 use crate::http::openai::logprobs::{of_chat, of_text};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::placed;
-use crate::http::openai::shape::{CompletionParts, Endpoint, OpenAiUsage, created_s, whole};
+use crate::http::openai::shape::{
+    CompletionParts, Endpoint, OpenAiProof, OpenAiUsage, created_s, whole,
+};
 use crate::http::openai::tools::OpenAiToolCall;
 
 /// What follows the last chunk.
 const DONE: &str = "data: [DONE]\n\n";
+
+#[derive(Serialize)]
+struct LastChunk {
+    #[serde(flatten)]
+    chunk: Value,
+    bizra: OpenAiProof,
+}
 
 /// Spells an answer in chunks.
 #[derive(Debug)]
@@ -76,14 +87,10 @@ impl ChunkEncoder {
 }
 
 impl ResponseEncoder for ChunkEncoder {
-    fn encode(&mut self, finished: Finished) -> Value {
+    fn encode(&mut self, finished: Finished) -> JsonText {
         let mut parts = CompletionParts::from(finished);
         parts.text.insert_str(0, &self.prompt);
-        // Most of the answer, so it is moved in; `json!` would copy it.
-        let envelope = parts.proof.envelope.take();
-        let mut json = json!(whole(self.endpoint, parts));
-        json["bizra"]["envelope"] = envelope;
-        json
+        JsonText::of(&whole(self.endpoint, parts))
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
@@ -137,8 +144,8 @@ impl ResponseEncoder for ChunkEncoder {
             Endpoint::Completion => of_text(&parts.logprobs),
         };
         last["system_fingerprint"] = parts.fingerprint.clone().into();
-        last["bizra"] = json!(parts.proof);
-        events.push_str(&event(None, &last));
+        events
+            .push_str(&event(None, &JsonText::of(&LastChunk { chunk: last, bizra: parts.proof })));
         if self.has_usage {
             let mut end = self.chunk(json!([]));
             end["system_fingerprint"] = parts.fingerprint.into();

@@ -58,7 +58,7 @@ impl TextLogprobs {
             // Some clients say so that they want none, as in a chat.
             body["logprobs"] = Value::Null;
         }
-        read_as(body)
+        read_as(&body)
     }
 
     /// Puts them into a request.

@@ -64,7 +64,7 @@ impl OpenAiParameters {
     /// # Errors
     /// 400, and 422 for another type, with the parameter as place.
     pub(super) fn read(body: &Value, endpoint: Endpoint) -> Result<Self, ApiError> {
-        let parameters: Self = read_as(body.clone())?;
+        let parameters: Self = read_as(body)?;
         if endpoint == Endpoint::Completion && parameters.preferences_of().is_some() {
             let error = "preferences are told among the instructions of a conversation, and a text \
                          that is continued has none";

@@ -151,7 +151,7 @@ impl Messages {
     /// # Errors
     /// 422 for another type.
     pub(super) fn read(body: &Value) -> Result<Self, ApiError> {
-        read_as(body.clone())
+        read_as(body)
     }
 
     /// What was asked.
@@ -284,7 +284,7 @@ impl OpenAiText {
     /// # Errors
     /// 422 if there is none.
     pub(super) fn read(body: &Value) -> Result<Self, ApiError> {
-        read_as(body.clone())
+        read_as(body)
     }
 
     /// What is to be continued.

@@ -14,6 +14,7 @@ use crate::domain::inference::conversation::{ChatTurn, Role};
 use crate::domain::inference::logprobs::TokenLogprobs;
 use crate::domain::inference::request::RawRequest;
 use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use crate::domain::json::JsonText;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::error_shape;
@@ -142,7 +143,7 @@ pub(in crate::http) async fn create(
 ) -> Result<Response, ApiError> {
     let body = Value::Object(body);
     let how = GenerationParameters::read(&body, &READ_HERE)?;
-    let request: ResponsesRequest = read_as(body.clone())?;
+    let request: ResponsesRequest = read_as(&body)?;
     let offered = read_tools(request.tools.as_deref().unwrap_or_default())?;
     let encoder = ResponsesEncoder::new(&body, &offered);
     let asked = request.asked(how, offered)?;
@@ -303,7 +304,7 @@ fn read_tool(
     place: &str,
 ) -> Result<Option<OfferedTool>, ApiError> {
     let mut described: Tool = match tool["type"].as_str() {
-        Some("function") => read_as::<OpenAiFunction>(tool.clone())?.into(),
+        Some("function") => read_as::<OpenAiFunction>(tool)?.into(),
         Some("custom") => {
             let description = tool["description"].as_str().unwrap_or_default();
             // A grammar for the text is told and not enforced.
@@ -544,9 +545,9 @@ fn text_part(text: &str, logprobs: &[TokenLogprobs]) -> Value {
 }
 
 impl ResponseEncoder for ResponsesEncoder {
-    fn encode(&mut self, finished: Finished) -> Value {
-        self.id = finished.answer.envelope.id.to_hex();
-        self.end(CompletionParts::from(finished))
+    fn encode(&mut self, finished: Finished) -> JsonText {
+        self.id = finished.answer.envelope.head.id.to_hex();
+        self.end(CompletionParts::from(finished)).into()
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
@@ -612,7 +613,7 @@ mod tests {
     fn asked(body: Value) -> Result<RawRequest, String> {
         let how = GenerationParameters::read(&body, &READ_HERE);
         let place = |error: ApiError| error.details().unwrap_or_default().to_owned();
-        let request: ResponsesRequest = read_as(body).map_err(place)?;
+        let request: ResponsesRequest = read_as(&body).map_err(place)?;
         let offered = read_tools(request.tools.as_deref().unwrap_or_default()).map_err(place)?;
         request.asked(how.map_err(place)?, offered).map(|asked| asked.raw).map_err(place)
     }

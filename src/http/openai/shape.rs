@@ -1,14 +1,16 @@
 //! Answers as OpenAI's clients read them, with the proof in the vendor field `bizra`.
 
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::clock;
 use crate::domain::envelope::EnvelopeId;
+use crate::domain::gate::{GateVerdict, Receipt};
 use crate::domain::inference::FinishReason;
 use crate::domain::inference::logprobs::TokenLogprobs;
 use crate::domain::inference::tools::ToolCall;
+use crate::domain::json::JsonText;
 use crate::http::generation::Finished;
 use crate::http::inference::{GeneratedAnswer, Tried};
 use crate::http::openai::logprobs::{of_chat, of_text};
@@ -228,7 +230,7 @@ pub(in crate::http) struct OpenAiProof {
     envelope_id: String,
     /// The proof itself.
     #[schema(value_type = EnvelopeSchema)]
-    pub(super) envelope: Value,
+    envelope: JsonText,
 }
 
 /// The parts of an answer, for whoever puts them together.
@@ -254,7 +256,8 @@ pub(in crate::http) struct CompletionParts {
 
 impl From<Finished> for CompletionParts {
     fn from(mut finished: Finished) -> Self {
-        let id = finished.answer.envelope.id;
+        let id = finished.answer.envelope.head.id;
+        let gates = summary(&finished.answer.receipts);
         let generated = &mut finished.answer.generated;
         let fingerprint = generated.model_digest.clone();
         let (calls, cached_tokens) =
@@ -291,7 +294,7 @@ impl From<Finished> for CompletionParts {
                 tokens_per_second: answer.tokens_per_second,
                 tokens_estimated: answer.tokens_estimated,
                 preferences: answer.preferences,
-                gates: summary(&answer.envelope["gates"]),
+                gates,
                 envelope_id: id.to_string(),
                 envelope: answer.envelope,
             },
@@ -300,17 +303,16 @@ impl From<Finished> for CompletionParts {
 }
 
 /// Of each content that was judged: whether it passed, and its scores.
-fn summary(gates: &Value) -> Value {
-    let contents = gates.as_object().into_iter().flatten();
-    let contents = contents.filter(|(_, receipt)| receipt.is_object()).map(|(content, receipt)| {
-        let verdicts = receipt["gates"].as_array().into_iter().flatten();
-        let scores = verdicts.filter_map(|verdict| {
-            Some((verdict["gate"].as_str()?.to_owned(), verdict["score"].clone()))
-        });
-        let scores: Map<String, Value> = scores.collect();
-        (content.clone(), json!({ "passed": receipt["passed"], "scores": scores }))
-    });
-    Value::Object(contents.collect())
+fn summary(receipts: &[(&'static str, Receipt)]) -> Value {
+    let score = |it: &GateVerdict| (it.gate.as_str(), json!(it.score));
+    let short = |(content, receipt): &(&'static str, Receipt)| {
+        let scores = receipt.verdicts().iter().map(score).collect();
+        (
+            *content,
+            Value::from_iter([("passed", Value::Bool(receipt.passed())), ("scores", scores)]),
+        )
+    };
+    receipts.iter().map(short).collect()
 }
 
 impl From<&CompletionParts> for OpenAiUsage {

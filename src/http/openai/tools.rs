@@ -167,7 +167,7 @@ mod tests {
     fn chosen(choice: Value) -> Result<(String, ToolChoice), String> {
         let tool = |name: &str| json!({ "type": "function", "function": { "name": name } });
         let body = json!({ "tools": [tool("a"), tool("b")], "tool_choice": choice });
-        let tools: OpenAiTools = read_as(body).unwrap();
+        let tools: OpenAiTools = read_as(&body).unwrap();
         let raw = tools.fill(RawRequest::default()).map_err(|it| it.details().unwrap().to_owned());
         let names = |raw: &RawRequest| raw.tools.iter().map(|tool| tool.name.as_str()).collect();
         raw.map(|raw| (names(&raw), raw.tool_choice))
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn a_tool_that_runs_elsewhere_is_refused_with_its_place() {
         let body = json!({ "tools": [{ "type": "web_search" }] });
-        let tools: OpenAiTools = read_as(body).unwrap();
+        let tools: OpenAiTools = read_as(&body).unwrap();
         let refused = tools.fill(RawRequest::default()).unwrap_err();
         assert_eq!(refused.details(), Some("$.tools[0].type"));
     }

@@ -85,7 +85,9 @@ fn bizra() -> Value {
         "tokens_per_second": 1500.0,
         "tokens_estimated": false,
         "preferences": null,
-        "gates": { "input": { "passed": true, "scores": { "harm": 0.0, "snr": null } } },
+        "gates": { "input": {
+            "passed": true, "scores": { "schema": null, "harm": 0.0, "ihsan": null, "snr": null },
+        } },
         "envelope_id": format!("pci_{}", "01".repeat(16)),
         "envelope": envelope(),
     })

@@ -1,16 +1,19 @@
 //! Streamed answers, over an inference actor that does as its prompt says.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use axum::http::{Method, header};
 use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::config::AuthMode;
-use bizra_omega::domain::envelope::{EnvelopeId, SealedEnvelope};
+use bizra_omega::domain::constitution::Constitution;
+use bizra_omega::domain::envelope::EnvelopeId;
+use bizra_omega::domain::gate::{self, GateInput, Surroundings};
 use bizra_omega::domain::inference::{
     AnswerPiece, FinishReason, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
+use bizra_omega::domain::profile::GateProfile;
 use bizra_omega::domain::reject::RejectCode;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::PeerAddr;
@@ -22,9 +25,10 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tower::ServiceExt;
+use tracing::Dispatch;
 
 use crate::http::door::{Door, LOCAL, door_over, handles};
-use crate::support::{SECOND, permanent, root, settings};
+use crate::support::{SECOND, permanent, root, settings, unsigned_envelope};
 
 /// Does as the prompt says: `count`, `hang`, `busy`, `fail`, `fail later`, `refuse`, `too long`, `unable`, `nothing`,
 /// `queue`, `time out`. Typed questions have an answer of their own.
@@ -171,6 +175,10 @@ pub(crate) fn envelope() -> Value {
 }
 
 fn answer(request_id: String) -> Answer {
+    let (rules, around) = (Constitution::default(), Surroundings::default());
+    let prompt = GateInput::text("Count.");
+    let receipt =
+        gate::run(&rules, GateProfile::InferenceInput, prompt, &around, Duration::default);
     Answer {
         request_id,
         requested_tier: Some(Tier::Local),
@@ -197,7 +205,8 @@ fn answer(request_id: String) -> Answer {
             duration: Duration::from_millis(2),
         },
         elapsed: Duration::from_millis(3),
-        envelope: SealedEnvelope { id: EnvelopeId([1; 16]), json: Arc::new(envelope()) },
+        envelope: unsigned_envelope(EnvelopeId([1; 16]), envelope()),
+        receipts: vec![("input", receipt)],
     }
 }
 
@@ -343,6 +352,10 @@ fn log() -> (Arc<Mutex<Vec<u8>>>, tracing::subscriber::DefaultGuard) {
     let writer = Arc::clone(&written);
     let make = move || Writer(Arc::clone(&writer));
     let subscriber = tracing_subscriber::fmt().json().with_writer(make).finish();
+    // While there is only one subscriber, tracing asks the thread that first reaches a line whether anybody wants it:
+    // the thread of another test would say no for this one too.
+    static SECOND_ONE: OnceLock<Dispatch> = OnceLock::new();
+    SECOND_ONE.get_or_init(|| Dispatch::new(tracing_subscriber::registry()));
     (written, tracing::subscriber::set_default(subscriber))
 }
 

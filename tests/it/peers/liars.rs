@@ -62,7 +62,7 @@ impl Stranger {
         };
         let unsigned = draft.prepare(self.key.public_key()).unwrap();
         let signed = self.key.sign(KeyUse::Envelope, unsigned.signing_bytes());
-        let mut envelope = (*unsigned.finish(&signed).unwrap().json).clone();
+        let mut envelope = unsigned.finish(&signed).unwrap().to_value();
         if lie == Lie::Altered {
             envelope["payload"]["text"] = "no".into();
         }

@@ -20,7 +20,7 @@ impl Desk {
 fn foreign(key: &NodeKey, draft: EnvelopeDraft) -> Value {
     let unsigned = draft.prepare(key.public_key()).unwrap();
     let signed = key.sign(KeyUse::Envelope, unsigned.signing_bytes());
-    Value::clone(&unsigned.finish(&signed).unwrap().json)
+    unsigned.finish(&signed).unwrap().to_value()
 }
 
 fn detail(report: &VerifyReport) -> String {
@@ -31,8 +31,7 @@ fn detail(report: &VerifyReport) -> String {
 async fn a_batch_of_envelopes_is_answered_as_its_items_one_by_one() {
     let desk = desk().await;
     let parent = desk.create(&draft(1, json!("parent"))).await.unwrap();
-    let known =
-        Parent { id: parent.id, content_hash: EnvelopeHead::of(&parent).unwrap().content_hash };
+    let known = Parent { id: parent.head.id, content_hash: parent.head.content_hash };
     let lie = Parent { content_hash: [0; 32], ..known.clone() };
     let mut items = Vec::new();
     for number in 0..120_u8 {
@@ -89,23 +88,23 @@ async fn what_others_made_is_a_known_parent_once_it_was_consumed() {
     let child =
         EnvelopeDraft { provenance: vec![known.clone()], ttl_s: 3600, ..draft(2, json!("child")) };
     let child = desk.create(&child).await.unwrap();
-    assert_eq!(detail(&desk.verify(&child.json).await), "unresolved: 1 of 1 parents");
+    assert_eq!(detail(&desk.verify(&child.to_value()).await), "unresolved: 1 of 1 parents");
     assert!(desk.consume(&parent).await.is_valid());
-    assert_eq!(detail(&desk.verify(&child.json).await), "resolved: 1 of 1 parents");
+    assert_eq!(detail(&desk.verify(&child.to_value()).await), "resolved: 1 of 1 parents");
     inject_fault(&desk.root, "envelope", Fault::Kill).await;
-    assert_eq!(detail(&desk.verify(&child.json).await), "resolved: 1 of 1 parents");
+    assert_eq!(detail(&desk.verify(&child.to_value()).await), "resolved: 1 of 1 parents");
     // An id of others is theirs to choose: other content under it is unknown, and no lie.
     let other = Parent { content_hash: [0; 32], ..known };
     let other = EnvelopeDraft { provenance: vec![other], ..draft(3, json!("child")) };
     let other = desk.create(&other).await.unwrap();
-    let report = desk.verify(&other.json).await;
+    let report = desk.verify(&other.to_value()).await;
     assert_eq!((report.is_valid(), detail(&report)), (true, "unresolved: 1 of 1 parents".into()));
     // Known no longer than its nonce is kept.
     CLOCK.store(NOW_MS + 100_000, Ordering::SeqCst);
     let late = EnvelopeDraft { timestamp_ms: NOW_MS + 100_000, ..draft(4, json!(1)) };
     let late = foreign(&NodeKey::from_secret(&[9; 32]), late);
     assert!(desk.consume(&late).await.is_valid());
-    assert_eq!(detail(&desk.verify(&child.json).await), "unresolved: 1 of 1 parents");
+    assert_eq!(detail(&desk.verify(&child.to_value()).await), "unresolved: 1 of 1 parents");
 }
 
 #[tokio::test]
@@ -135,7 +134,7 @@ async fn the_log_says_what_was_made_when_and_under_which_constitution() {
     for id in 1..=5 {
         let timestamp_ms = NOW_MS - 1000 * i64::from(id % 3);
         let draft = EnvelopeDraft { timestamp_ms, ..draft(id, json!(id)) };
-        made.push(EnvelopeHead::of(&desk.create(&draft).await.unwrap()).unwrap());
+        made.push(desk.create(&draft).await.unwrap().head);
         // Asked again, it is not logged again.
         desk.create(&draft).await.unwrap();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::actors::inference_router::{self, Backend, InferenceRouterActor, RoutingRules};
 use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::envelope::{EnvelopeDraft, SealedEnvelope};
+use bizra_omega::domain::envelope::EnvelopeDraft;
 use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
 use bizra_omega::domain::inference::{
     AnswerPiece, BackendError, FinishReason, Generated, InferenceError, ModelInfo, Tier,
@@ -24,7 +24,7 @@ use bizra_omega::supervisor::{ChildSpec, Root};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::support::{self, SECOND, permanent, settings};
+use crate::support::{self, SECOND, permanent, settings, unsigned_envelope};
 
 /// What a scripted backend does with the next request.
 #[derive(Clone, Debug)]
@@ -146,7 +146,7 @@ impl Actor for Notary {
             other => panic!("{other:?}"),
         };
         let json = json!({ "payload": draft.payload, "gates": draft.gates });
-        let sealed = SealedEnvelope { id: draft.id, json: Arc::new(json) };
+        let sealed = unsigned_envelope(draft.id, json);
         self.drafts.lock().unwrap().push(*draft);
         reply.send(Ok(sealed));
         Ok(())

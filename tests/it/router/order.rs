@@ -30,7 +30,7 @@ async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
     assert_eq!(outcomes(&answer), tried);
 
     let draft = house.drafts.lock().unwrap()[0].clone();
-    assert_eq!(draft.id, answer.envelope.id);
+    assert_eq!(draft.id, answer.envelope.head.id);
     assert_eq!(draft.ttl_s, 3600);
     let payload = &draft.payload;
     let hash = |text: &str| json!(domain_separated_digest(text.as_bytes()).to_hex());
@@ -44,7 +44,7 @@ async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
     assert_eq!(payload["attempts"][0]["outcome"], "unavailable");
     assert_eq!(payload["parameters"]["max_tokens"], 512);
     assert!(!payload.to_string().contains("why?"), "the prompt itself is not in the proof");
-    let gates = draft.gates.unwrap();
+    let gates = draft.gates.unwrap().to_value();
     assert_eq!(gates["input"]["input_hash"], hash("why?"));
     assert_eq!(gates["system"]["input_hash"], hash("be brief"));
     assert_eq!(gates["output"]["input_hash"], hash("hello"));
@@ -62,8 +62,8 @@ async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
 async fn two_requests_with_one_id_get_two_envelopes() {
     let house = house(&[Scripted::new("edge", Tier::Edge, &[HELLO, HELLO])]).await;
     let ids: Vec<EnvelopeId> = [
-        house.generate(None).await.unwrap().envelope.id,
-        house.generate(None).await.unwrap().envelope.id,
+        house.generate(None).await.unwrap().envelope.head.id,
+        house.generate(None).await.unwrap().envelope.head.id,
     ]
     .into();
     assert_ne!(ids[0], ids[1]);

@@ -11,6 +11,7 @@ use bizra_omega::actors::gossip::GossipActor;
 use bizra_omega::adapters::p2p::link::PeerPlace;
 use bizra_omega::adapters::store::Store;
 use bizra_omega::config::GossipConfig;
+use bizra_omega::domain::envelope::{EnvelopeHead, EnvelopeId, SealedEnvelope};
 use bizra_omega::domain::inference::request::RequestLimits;
 use bizra_omega::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::gate_runner::GateRunner;
@@ -372,4 +373,10 @@ pub(crate) async fn echo(addr: &Addr<FragileMsg>, number: u64) -> Result<(u64, u
 
 pub(crate) async fn write(addr: &Addr<FragileMsg>, number: u64) -> Result<u64, CallError> {
     addr.call(Deadline::after(5 * SECOND), |reply| FragileMsg::Write { number, reply }).await
+}
+
+/// What a scripted actor passes off as an envelope.
+pub(crate) fn unsigned_envelope(id: EnvelopeId, json: serde_json::Value) -> SealedEnvelope {
+    let head = EnvelopeHead::from_bytes(id, &[0; EnvelopeHead::BYTES]);
+    SealedEnvelope { head, json: json.into() }
 }

@@ -192,7 +192,7 @@ fn to_value(answer: &router::Answer) -> Value {
         "queue_ms": milliseconds(answer.queued),
         "ttft_ms": milliseconds(generated.time_to_first_token),
         "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
-        "envelope": *answer.envelope.json,
+        "envelope": answer.envelope.to_value(),
     })
 }
 

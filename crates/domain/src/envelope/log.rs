@@ -33,15 +33,15 @@ impl EnvelopeHead {
     ///
     /// # Errors
     /// The name of the field that is missing or wrong.
-    pub fn of(sealed: &SealedEnvelope) -> Result<Self, String> {
-        let text = |name: &str| sealed.json.get(name).and_then(Value::as_str);
+    pub(super) fn of(envelope: &Value) -> Result<Self, String> {
+        let text = |name: &str| envelope.get(name).and_then(Value::as_str);
         let hex = |name: &str| -> Result<[u8; 32], String> {
             let found = text(name).and_then(|text| bytes::from_hex(text).ok());
             found.ok_or_else(|| format!("{name} is missing or wrong"))
         };
         let at_ms = text("timestamp").and_then(timestamp_ms);
         Ok(Self {
-            id: sealed.id,
+            id: text("id").and_then(EnvelopeId::from_text).ok_or("it has no envelope id")?,
             at_ms: at_ms.ok_or("timestamp is missing or wrong")?,
             content_hash: hex("content_hash")?,
             constitution: hex("constitution")?,

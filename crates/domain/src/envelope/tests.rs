@@ -19,7 +19,9 @@ pub(crate) fn draft(payload: Value) -> EnvelopeDraft {
         audience: None,
         provenance: vec![Parent { id: EnvelopeId([1; 16]), content_hash: [2; 32] }],
         constitution: domain_separated_digest(b"constitution"),
-        gates: Some(json!({ "profile": "check", "gates": [{ "gate": "Schema", "score": 0.97 }] })),
+        gates: Some(
+            json!({ "profile": "check", "gates": [{ "gate": "Schema", "score": 0.97 }] }).into(),
+        ),
         payload,
     }
 }
@@ -49,13 +51,13 @@ fn report(json: &Value) -> VerifyReport {
 }
 
 fn changed(change: impl FnOnce(&mut Value)) -> VerifyReport {
-    let mut json = Value::clone(&seal(draft(json!({ "text": "hi" }))).json);
+    let mut json = seal(draft(json!({ "text": "hi" }))).to_value();
     change(&mut json);
     report(&json)
 }
 
 fn changed_json(change: impl FnOnce(&mut Value)) -> Vec<u8> {
-    let mut json = Value::clone(&seal(draft(json!({ "text": "hi" }))).json);
+    let mut json = seal(draft(json!({ "text": "hi" }))).to_value();
     change(&mut json);
     json.to_string().into_bytes()
 }
@@ -107,7 +109,7 @@ fn a_draft_is_known_by_its_content_and_not_by_who_sealed_it() {
     let unsigned = unsigned.with_key(other.public_key()).unwrap();
     let signed = other.sign(KeyUse::Envelope, unsigned.signing_bytes());
     let by_other = unsigned.finish(&signed).unwrap();
-    assert!(report(&by_other.json).is_valid(), "{:?}", report(&by_other.json));
+    assert!(report(&by_other.to_value()).is_valid(), "{:?}", report(&by_other.to_value()));
     assert!(once.is_of_the_draft_of(&by_other));
     assert!(!seal(draft(json!([1, 2.5]))).is_of_the_draft_of(&once));
     assert!(!seal(EnvelopeDraft { ttl_s: 61, ..draft(json!([1, 2])) }).is_of_the_draft_of(&once));
@@ -308,7 +310,7 @@ fn only_the_audience_may_read_what_is_addressed() {
 fn an_answer_around_an_envelope_says_nothing_else_than_the_envelope() {
     let sealed = seal(draft(json!({ "text": "hi", "score": 1 })));
     let mut answer = json!({
-        "envelope": *sealed.json, "text": "hi", "score": 1.0, "id": sealed.id.to_string(),
+        "envelope": sealed.to_value(), "text": "hi", "score": 1.0, "id": sealed.head.id.to_string(),
         "payload": { "text": "hi", "score": 1 }, "request_id": "r1",
     });
     assert!(report(&answer).is_valid(), "{:?}", report(&answer));
@@ -326,7 +328,7 @@ fn an_answer_around_an_envelope_says_nothing_else_than_the_envelope() {
         }
     }
     assert_eq!(report(&json!({ "envelope": 1 })).code, Some(RejectCode::RejectSchema));
-    let nested = json!({ "envelope": { "envelope": *sealed.json } });
+    let nested = json!({ "envelope": { "envelope": sealed.to_value() } });
     assert_eq!(report(&nested).code, Some(RejectCode::RejectMissingField));
 }
 
@@ -339,7 +341,7 @@ fn an_answer_for_clients_of_openai_says_nothing_else_than_its_envelope() {
     let answer = json!({
         "id": "chatcmpl-1", "model": "m", "choices": [choice("hi")],
         "usage": { "prompt_tokens": 5, "completion_tokens": 1, "total_tokens": 6 },
-        "bizra": { "tier": "Edge", "gates": {}, "envelope": *sealed.json },
+        "bizra": { "tier": "Edge", "gates": {}, "envelope": sealed.to_value() },
     });
     assert!(report(&answer).is_valid(), "{:?}", report(&answer));
     let last_of_a_stream = json!([{ "index": 0, "delta": {}, "finish_reason": "stop" }]);
@@ -365,7 +367,7 @@ fn an_answer_of_every_interface_says_and_calls_nothing_else_than_its_envelope() 
     let call = |arguments: &str| json!({ "id": "1", "name": "add", "arguments": arguments });
     let calls = json!([call(r#"{"a": 1}"#)]);
     let sealed = seal(draft(json!({ "text": "hi", "model": "m", "tool_calls": calls })));
-    let proof = json!({ "envelope": *sealed.json });
+    let proof = json!({ "envelope": sealed.to_value() });
     let function = |arguments: Value| json!({ "name": "add", "arguments": arguments });
     let chat = |arguments: &str| {
         let calls =
@@ -410,7 +412,7 @@ fn an_answer_of_every_interface_says_and_calls_nothing_else_than_its_envelope() 
     let silent = seal(draft(json!({ "text": "", "tool_calls": calls })));
     let mut answer = chat(r#"{"a":1}"#);
     answer["choices"][0]["message"]["content"] = Value::Null;
-    answer["bizra"] = json!({ "envelope": *silent.json });
+    answer["bizra"] = json!({ "envelope": silent.to_value() });
     assert!(report(&answer).is_valid(), "who only calls says nothing");
 }
 
@@ -453,7 +455,7 @@ fn a_form_is_read_without_being_believed() {
 fn exact_floats_seal_and_verify() {
     for float in ["0.9396554707778659", "0.20413183694220038", "5e-324", "0.96"] {
         let payload = crate::json::parse(format!("{{\"x\":{float}}}").as_bytes()).unwrap();
-        assert!(report(&seal(draft(payload)).json).is_valid(), "{float}");
+        assert!(report(&seal(draft(payload)).to_value()).is_valid(), "{float}");
     }
 }
 
@@ -467,9 +469,9 @@ fn a_draft_outside_the_limits_is_not_sealed() {
         EnvelopeDraft { timestamp_ms: -1, ..draft(json!(1)) },
         EnvelopeDraft { timestamp_ms: i64::MAX, ..draft(json!(1)) },
         EnvelopeDraft { provenance: vec![parent; 65], ..draft(json!(1)) },
-        EnvelopeDraft { gates: Some(json!(1)), ..draft(json!(1)) },
+        EnvelopeDraft { gates: Some(json!(1).into()), ..draft(json!(1)) },
         EnvelopeDraft {
-            gates: Some(json!({ "x": "y".repeat(GATES_BYTES_MAX) })),
+            gates: Some(json!({ "x": "y".repeat(GATES_BYTES_MAX) }).into()),
             ..draft(json!(1))
         },
         draft(json!(u64::MAX)),
@@ -481,8 +483,8 @@ fn a_draft_outside_the_limits_is_not_sealed() {
         assert!(matches!(result, Err(SealError::Invalid(_))), "{id}: {result:?}");
     }
     let deepest = seal(draft(deep(64)));
-    assert!(report(&deepest.json).is_valid());
-    assert!(report(&json!({ "envelope": *deepest.json })).is_valid());
+    assert!(report(&deepest.to_value()).is_valid());
+    assert!(report(&json!({ "envelope": deepest.to_value() })).is_valid());
 }
 
 #[test]
@@ -561,14 +563,14 @@ proptest! {
             audience: audience.map(|key| NodeId::of_key(&key)),
             provenance: parents.into_iter().map(parent).collect(),
             constitution: Digest::from(content_hash),
-            gates: gates.map(|(name, score)| json!({ name: score / f32::MAX })),
+            gates: gates.map(|(name, score)| json!({ name: score / f32::MAX }).into()),
             payload: Value::Null,
         };
         let unsigned = draft.prepare(key.public_key()).unwrap();
         let signing_bytes = unsigned.signing_bytes().to_vec();
         let signed = key.sign(KeyUse::Envelope, &signing_bytes);
         let sealed = unsigned.finish(&signed).unwrap();
-        let header = header_of(&sealed.json).unwrap();
+        let header = header_of(&sealed.to_value()).unwrap();
         prop_assert_eq!(signing_bytes, serde_json_canonicalizer::to_vec(&header).unwrap());
     }
 }

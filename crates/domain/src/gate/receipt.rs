@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde_json::{Map, Value, json};
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value, json};
 use smallvec::SmallVec;
 
 use crate::constitution::document::Enforcement;
@@ -134,39 +135,45 @@ impl Receipt {
         domain_separated_digest(&self.content)
     }
 
-    /// The form that goes into an envelope: no content, no times.
+    /// The tree of what it is serialized as.
     pub fn to_json(&self) -> Value {
-        let mut receipt = Map::new();
-        receipt.insert("profile".into(), self.profile.as_str().into());
-        receipt.insert("passed".into(), self.passed().into());
-        receipt.insert("constitution".into(), self.constitution.to_hex().into());
-        receipt.insert("input_hash".into(), self.input_hash().to_hex().into());
-        if let (Some(code), Some(reason)) = (self.code, self.reason()) {
-            receipt.insert("code".into(), code.as_str().into());
-            receipt.insert("reason".into(), reason.into());
-        }
-        let gates: Vec<Value> = self.verdicts().iter().map(verdict_json).collect();
-        receipt.insert("gates".into(), gates.into());
-        Value::Object(receipt)
+        json!(self)
     }
 }
 
-fn verdict_json(verdict: &GateVerdict) -> Value {
-    let (scorer, version) = verdict.scorer().unzip();
-    let mut json = json!({
-        "gate": verdict.gate.as_str(),
-        "passed": verdict.passed,
-        "code": verdict.code.map(RejectCode::as_str),
-        "score": verdict.score,
-        "threshold": verdict.threshold,
-        "source": verdict.source.as_str(),
-        "enforcement": verdict.enforcement.as_str(),
-        "scorer": scorer,
-        "version": version,
-    });
-    // Moved in; `json!` would copy it.
-    json["evidence"] = verdict.evidence.as_ref().map(GateEvidence::to_json).into();
-    json
+/// The form that goes into an envelope: no content, no times.
+impl Serialize for Receipt {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("profile", self.profile.as_str())?;
+        map.serialize_entry("passed", &self.passed())?;
+        map.serialize_entry("constitution", &self.constitution.to_hex())?;
+        map.serialize_entry("input_hash", &self.input_hash().to_hex())?;
+        if let (Some(code), Some(reason)) = (self.code, self.reason()) {
+            map.serialize_entry("code", code.as_str())?;
+            map.serialize_entry("reason", &reason)?;
+        }
+        map.serialize_entry("gates", self.verdicts())?;
+        map.end()
+    }
+}
+
+impl Serialize for GateVerdict {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (scorer, version) = self.scorer().unzip();
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("gate", self.gate.as_str())?;
+        map.serialize_entry("passed", &self.passed)?;
+        map.serialize_entry("code", &self.code.map(RejectCode::as_str))?;
+        map.serialize_entry("score", &self.score)?;
+        map.serialize_entry("threshold", &self.threshold)?;
+        map.serialize_entry("source", self.source.as_str())?;
+        map.serialize_entry("enforcement", self.enforcement.as_str())?;
+        map.serialize_entry("scorer", &scorer)?;
+        map.serialize_entry("version", &version)?;
+        map.serialize_entry("evidence", &self.evidence)?;
+        map.end()
+    }
 }
 
 /// Why a gate did not pass.

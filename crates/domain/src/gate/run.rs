@@ -249,7 +249,7 @@ impl GateRun<'_> {
         };
         let (assessment, reading) = self.reading(watch)?;
         let harm = self.measures.harm(watch)?;
-        let evidence = json!({ "harm": harm.evidence(), "ihsan": assessment.evidence() });
+        let evidence = json!({ "harm": harm.evidence(), "ihsan": assessment });
         // What the detectors and verifiers write has a canonical form.
         let evidence = json::canonical(&evidence).ok();
         let scorers = [

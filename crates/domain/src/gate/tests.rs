@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use serde_json::json;
 
 use super::*;
 use crate::constitution::{Constitution, DEFAULT_TOML};
@@ -241,10 +242,10 @@ fn harm_is_a_veto_whatever_is_claimed() {
 
 #[test]
 fn harm_is_found_in_json_also_behind_escapes_and_in_keys() {
-    let plain = serde_json::json!({ "note": LEAK }).to_string();
+    let plain = json!({ "note": LEAK }).to_string();
     let escaped = plain.replace("-----BEGIN", "\\u002d----BEGIN");
     assert_ne!(plain, escaped);
-    let key = serde_json::json!({ LEAK: 1 }).to_string();
+    let key = json!({ LEAK: 1 }).to_string();
     for content in [plain, escaped, key] {
         let receipt = check(json_input(content.clone()));
         assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan), "{content}");
@@ -267,7 +268,7 @@ fn a_claim_never_raises_what_was_measured() {
     let (scorer, version) = claimed.verdicts()[2].scorer().unwrap();
     assert!(!scorer.is_empty() && !version.is_empty());
     // The same in the strings of JSON, which says nothing of its own.
-    let json = serde_json::json!({ "text": noise() }).to_string();
+    let json = json!({ "text": noise() }).to_string();
     assert_eq!(check(json_input(json)).code(), Some(RejectCode::RejectGateSNR));
 }
 
@@ -370,7 +371,7 @@ fn an_answer_is_measured_by_what_is_known_of_it() {
     assert!(good.passed());
     let ihsan = verdict_of(&good, Gate::Ihsan);
     assert_eq!((ihsan.source, ihsan.score), (ScoreSource::Measured, Some(Score::ONE)));
-    let evidence = ihsan.evidence.unwrap().to_json();
+    let evidence = json!(ihsan.evidence);
     assert_eq!(evidence["coverage"], 0.56);
     let unverified = evidence["unverified"].as_array().unwrap();
     for name in ["user_benefit", "robustness", "adl_fairness", "auditability"] {
@@ -386,7 +387,7 @@ fn an_answer_is_measured_by_what_is_known_of_it() {
 fn what_fate_is_not_told_is_missing_by_name() {
     let constitution = Constitution::default();
     let whole = judge(&constitution, GateProfile::Proposal, proposed(|_, _| ()));
-    assert_eq!(verdict_of(&whole, Gate::Fate).evidence.unwrap().to_json()["holds"], true);
+    assert_eq!(json!(verdict_of(&whole, Gate::Fate).evidence)["holds"], true);
     let reason = |change: fn(&mut ContentFacts, &mut Action)| {
         let receipt = judge(&constitution, GateProfile::Proposal, proposed(change));
         let verdict = verdict_of(&receipt, Gate::Fate);
@@ -430,7 +431,7 @@ fn sources_ground_a_text_and_padding_does_not() {
         let facts = ContentFacts { sources: vec![source.to_owned()], ..ContentFacts::default() };
         let input = GateInput { facts: Some(Box::new(facts)), ..GateInput::text(text.to_owned()) };
         let receipt = judge(&Constitution::default(), GateProfile::InferenceInput, input);
-        let evidence = verdict_of(&receipt, Gate::Snr).evidence.unwrap().to_json();
+        let evidence = json!(verdict_of(&receipt, Gate::Snr).evidence);
         evidence["grounding"].as_f64().unwrap()
     };
     assert_eq!(grounding(text), 1.0);
@@ -443,7 +444,7 @@ fn sources_ground_a_text_and_padding_does_not() {
 #[test]
 fn short_json_is_turned_away_only_where_its_text_would_be() {
     let codes = |text: &str| {
-        let json = serde_json::json!({ "x": text }).to_string();
+        let json = json!({ "x": text }).to_string();
         let of = |input| verdict_of(&check(input), Gate::Snr).source;
         let claims = |content_type, content: String| GateInput {
             content_type,

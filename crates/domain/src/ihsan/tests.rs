@@ -1,4 +1,5 @@
 use proptest::prelude::*;
+use serde_json::json;
 
 use super::contract::{
     CLAUSES_MAX, ClauseOutcome, ContractError, ContractText, KEYS_MAX, Script, validate,
@@ -44,7 +45,7 @@ fn without_facts_nothing_is_verified_and_there_is_no_score() {
     assert_eq!(nothing.unverified().collect::<Vec<_>>(), Dimension::ALL);
     let shortfall = nothing.reading(&[], Score::ZERO).unwrap_err();
     assert_eq!(shortfall.to_string(), "no dimension is verified");
-    let evidence = nothing.evidence();
+    let evidence = json!(nothing);
     assert_eq!(evidence["score"], Value::Null);
     assert_eq!(evidence["unverified"].as_array().unwrap().len(), 8);
     assert_eq!(evidence["dimensions"]["safety"]["value"], Value::Null);
@@ -69,7 +70,7 @@ fn three_dimensions_are_never_verified_and_say_so() {
     assert_eq!(all.score(), Some(Score::ONE));
     assert_eq!(all.coverage(), score(0.76));
     for dimension in never {
-        let said = &all.evidence()["dimensions"][dimension.as_str()]["unverified"];
+        let said = &json!(all)["dimensions"][dimension.as_str()]["unverified"];
         assert_eq!(said, "there is no local verifier");
     }
 }
@@ -164,7 +165,7 @@ fn easy_clauses_do_not_pay_for_a_hard_one() {
         AnswerFacts { text: Some("no JSON"), contract: &contract, ..AnswerFacts::default() };
     let assessment = assess(&facts);
     assert_eq!(assessment.value(Dimension::Correctness), Some(Score::ZERO));
-    let evidence = &assessment.evidence()["dimensions"]["correctness"]["evidence"];
+    let evidence = &json!(assessment)["dimensions"]["correctness"]["evidence"];
     assert_eq!((&evidence["kept"], &evidence["first_broken"]), (&json!(2), &json!(1)));
 }
 

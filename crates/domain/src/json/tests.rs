@@ -205,11 +205,25 @@ fn what_is_only_checked_is_refused_as_what_is_read() {
     assert_eq!(validate(b"\"\xff\""), parse(b"\"\xff\"").map(drop));
 }
 
+#[test]
+fn a_text_gives_the_tree_that_it_was_written_from() {
+    let value = json!([{ "$serde_json::private::RawValue": "1" }, 1.0, 1]);
+    assert_eq!(JsonText::of(&value).to_value(), value);
+}
+
+/// Whether it is made from the tree or from its text.
+fn assert_is_canonical(value: &Value) -> Result<(), TestCaseError> {
+    let (expected, mut of_text) = (serde_json_canonicalizer::to_vec(value).unwrap(), Vec::new());
+    prop_assert_eq!(&canonical(value).unwrap(), &expected);
+    JsonText::of(value).canonical_within(0, &mut of_text).unwrap();
+    prop_assert_eq!(of_text, expected);
+    Ok(())
+}
+
 proptest! {
     #[test]
     fn the_canonical_bytes_are_those_of_the_canonicalizer(value in any_json()) {
-        let expected = serde_json_canonicalizer::to_vec(&value).unwrap();
-        prop_assert_eq!(canonical(&value).unwrap(), expected);
+        assert_is_canonical(&value)?;
     }
 
     /// Keys with characters on both sides of where UTF-8 and UTF-16 are ordered differently.
@@ -218,8 +232,7 @@ proptest! {
         keys in prop::collection::hash_set("[\u{0}-\u{22}a\\\\\u{7f}\u{e9}\u{d7ff}\u{e000}\u{ffff}\u{10000}\u{10ffff}]{0,3}", 0..8),
     ) {
         let value = Value::Object(keys.into_iter().map(|key| (key, Value::Null)).collect());
-        let expected = serde_json_canonicalizer::to_vec(&value).unwrap();
-        prop_assert_eq!(canonical(&value).unwrap(), expected);
+        assert_is_canonical(&value)?;
     }
 
     #[test]

@@ -28,16 +28,31 @@ pub(super) fn value(
     Ok(())
 }
 
-fn array(items: &[Value], depth_left: usize, out: &mut Vec<u8>) -> Result<(), JsonProblem> {
-    out.push(b'[');
+/// Writes items between two brackets, with commas between them.
+pub(super) fn list<T, E>(
+    [open, close]: &[u8; 2],
+    items: &[T],
+    out: &mut Vec<u8>,
+    mut write: impl FnMut(&T, &mut Vec<u8>) -> Result<(), E>,
+) -> Result<(), E> {
+    out.push(*open);
     for (index, item) in items.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        value(item, depth_left, out)?;
+        write(item, out)?;
     }
-    out.push(b']');
+    out.push(*close);
     Ok(())
+}
+
+pub(super) fn key(key: &str, out: &mut Vec<u8>) {
+    string(key, out);
+    out.push(b':');
+}
+
+fn array(items: &[Value], depth_left: usize, out: &mut Vec<u8>) -> Result<(), JsonProblem> {
+    list(b"[]", items, out, |item, out| value(item, depth_left, out))
 }
 
 fn object(
@@ -47,27 +62,20 @@ fn object(
 ) -> Result<(), JsonProblem> {
     let mut sorted: Vec<(&String, &Value)> = members.iter().collect();
     sorted.sort_unstable_by(|(left, _), (right, _)| by_utf16(left, right));
-    out.push(b'{');
-    for (index, (key, member)) in sorted.into_iter().enumerate() {
-        if index > 0 {
-            out.push(b',');
-        }
-        string(key, out);
-        out.push(b':');
-        value(member, depth_left, out)?;
-    }
-    out.push(b'}');
-    Ok(())
+    list(b"{}", &sorted, out, |(name, member), out| {
+        key(name, out);
+        value(member, depth_left, out)
+    })
 }
 
 /// The order of two texts by their UTF-16 units. Bytes of UTF-8 are in that order but for the
 /// characters from U+E000 to U+FFFF, which begin with 0xEE or 0xEF and come after all others.
-fn by_utf16(left: &str, right: &str) -> Ordering {
+pub(super) fn by_utf16(left: &str, right: &str) -> Ordering {
     let rank = |byte: u8| if matches!(byte, 0xee | 0xef) { byte + 0x10 } else { byte };
     left.bytes().map(rank).cmp(right.bytes().map(rank))
 }
 
-fn number(number: &Number, out: &mut Vec<u8>) -> Result<(), JsonProblem> {
+pub(super) fn number(number: &Number, out: &mut Vec<u8>) -> Result<(), JsonProblem> {
     check_number(number)?;
     let is_written = match number.as_i64() {
         Some(integer) => write!(out, "{integer}").is_ok(),

@@ -1,0 +1,132 @@
+//! JSON that is written already. An envelope is made once and then only stored and sent, so a tree of it would be
+//! built to be thrown away.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
+use serde_json::{Number, Value};
+
+use super::read::{Build, JsonReader};
+use super::{DEPTH_MAX, JsonError, parse_nested, write};
+
+/// One JSON value as text. Cheap to clone; `serde_json` writes it as it is. Equal if it is spelled alike.
+#[derive(Clone, Debug)]
+pub struct JsonText(Arc<Box<RawValue>>);
+
+impl JsonText {
+    /// Writes `value` in one line. As with `json!`, its maps have texts as keys; otherwise this is `null`.
+    pub fn of(value: &impl Serialize) -> Self {
+        Self(Arc::new(serde_json::value::to_raw_value(value).unwrap_or_default()))
+    }
+
+    /// The text.
+    pub fn as_str(&self) -> &str {
+        self.0.get()
+    }
+
+    /// Builds its tree; `null` if it is no I-JSON, or nested twice as deep as may be signed.
+    pub fn to_value(&self) -> Value {
+        // `serde_json` would take an object with a certain key for something else.
+        parse_nested(self.as_str().as_bytes(), 2 * DEPTH_MAX).unwrap_or_default()
+    }
+
+    /// As [`canonical`](super::canonical), into text that has begun and in which it lies `depth` levels deep.
+    pub(crate) fn canonical_within(
+        &self,
+        depth: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), JsonError> {
+        let mut reader = JsonReader::new(self.as_str(), DEPTH_MAX.saturating_sub(depth));
+        reader.document::<Sorted<'_>>()?.write(out)
+    }
+}
+
+impl From<Value> for JsonText {
+    fn from(value: Value) -> Self {
+        Self::of(&value)
+    }
+}
+
+impl PartialEq for JsonText {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+impl fmt::Display for JsonText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl Serialize for JsonText {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+/// A value whose strings lie in the text that was read, and whose members are in canonical order.
+enum Sorted<'a> {
+    Word(&'static str),
+    Number(Number),
+    Text(Cow<'a, str>),
+    Array(Vec<Self>),
+    Object(Vec<(Cow<'a, str>, Self)>),
+}
+
+impl<'a> Build<'a> for Sorted<'a> {
+    type Value = Self;
+    type Items = Vec<Self>;
+    type Members = Vec<(Cow<'a, str>, Self)>;
+    const WITH_TEXT: bool = true;
+
+    fn literal(value: Value) -> Self {
+        Self::Word(value.as_bool().map_or("null", |is| if is { "true" } else { "false" }))
+    }
+
+    fn number(number: Number) -> Self {
+        Self::Number(number)
+    }
+
+    fn text(text: Cow<'a, str>) -> Self {
+        Self::Text(text)
+    }
+
+    fn array(items: Self::Items) -> Self {
+        Self::Array(items)
+    }
+
+    fn object(members: Self::Members) -> Self {
+        Self::Object(members)
+    }
+
+    fn push(items: &mut Self::Items, item: Self) {
+        items.push(item);
+    }
+
+    fn insert(members: &mut Self::Members, key: Cow<'a, str>, value: Self) -> bool {
+        let place = members.binary_search_by(|(known, _)| write::by_utf16(known, &key));
+        place.map_err(|place| members.insert(place, (key, value))).is_err()
+    }
+}
+
+impl Sorted<'_> {
+    fn write(&self, out: &mut Vec<u8>) -> Result<(), JsonError> {
+        match self {
+            Self::Word(word) => out.extend_from_slice(word.as_bytes()),
+            Self::Number(number) => {
+                write::number(number, out).map_err(|problem| JsonError { problem, at: None })?;
+            }
+            Self::Text(text) => write::string(text, out),
+            Self::Array(items) => write::list(b"[]", items, out, Self::write)?,
+            Self::Object(members) => write::list(b"{}", members, out, |(key, value), out| {
+                write::key(key, out);
+                value.write(out)
+            })?,
+        }
+        Ok(())
+    }
+}
