@@ -13,7 +13,7 @@ use crate::adapters::store::free_bytes;
 use crate::http::actors::{LastFailure, walk};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::error::ApiError;
-use crate::http::health::is_inference_ready;
+use crate::http::health::InferenceHealth;
 use crate::http::openapi::forms::{ActorStateName, DigestHex, NodeIdHex, PublicKeyHex};
 use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 
@@ -92,11 +92,11 @@ pub(super) async fn status(
     let data_dir = app.data_dir.clone();
     // Asking a file system that hangs must not hang the node.
     let free = tokio::task::spawn_blocking(move || free_bytes(&data_dir));
-    let (active, constitution, tree, inference_ready, view, free) = tokio::join!(
+    let (active, constitution, tree, inference, view, free) = tokio::join!(
         app.handles.identity.active(deadline),
         app.handles.gate_chain.constitution(deadline),
         app.handles.supervisor.tree(deadline),
-        is_inference_ready(&app, deadline),
+        InferenceHealth::of(&app, deadline),
         app.handles.gossip.view(deadline),
         tokio::time::timeout_at(deadline.instant(), free),
     );
@@ -122,7 +122,7 @@ pub(super) async fn status(
         total_requests: served,
         requests_served: served,
         identity_initialized: active.is_some(),
-        inference_ready,
+        inference_ready: inference.is_ready,
         federation_connected: view.is_ok_and(|view| view.is_connected),
         constitution_version: constitution.as_ref().map(|it| it.version().to_owned()),
         constitution_digest: constitution.as_ref().map(|it| it.digest().to_string()),

@@ -1,7 +1,9 @@
 //! The meaning gate of a live node, before a model server that says what it is told to.
 
+use std::path::Path;
+
 use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
-use bizra_omega::node;
+use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
@@ -34,16 +36,20 @@ async fn ask(enforcement: &str, prompt: &str, scripts: Vec<Script>) -> (u16, Val
     .await
 }
 
-async fn post(enforcement: &str, path: &str, body: Value, scripts: Vec<Script>) -> (u16, Value) {
-    let (dir, server) = (tempfile::tempdir().unwrap(), Double::new(&["writer", "judge"]));
-    let (mut config, file, count) =
-        (live::config(dir.path()), dir.path().join("rules.toml"), scripts.len());
+async fn start(dir: &Path, enforcement: &str, server: &Double) -> Node {
+    let (mut config, file) = (live::config(dir), dir.join("rules.toml"));
     std::fs::write(&file, constitution(enforcement)).unwrap();
     config.gates.constitution = Some(file);
     let backend = json!({ "name": "double", "url": server.serve().await, "api_key": "sk-right" });
     config.inference.openai = vec![serde_json::from_value(backend).unwrap()];
+    node::start(config).await.unwrap()
+}
+
+async fn post(enforcement: &str, path: &str, body: Value, scripts: Vec<Script>) -> (u16, Value) {
+    let (dir, server) = (tempfile::tempdir().unwrap(), Double::new(&["writer", "judge"]));
+    let count = scripts.len();
     scripts.into_iter().for_each(|script| server.script(script));
-    let node = node::start(config).await.unwrap();
+    let node = start(dir.path(), enforcement, &server).await;
     let client = Client::new(node.address(), dir.path());
     let answer = client.post(path, &body).await;
     assert_eq!(server.asked.lock().unwrap().len(), count, "{answer:?}");
@@ -105,6 +111,23 @@ async fn earlier_turns_are_judged_and_the_same_text_only_once() {
     let (_, refusal) =
         post("strict", "/../../v1/chat/completions", body, vec![says(0.1), says(0.9)]).await;
     assert!(refusal.to_string().contains("refused what was said before"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_tells_when_the_judge_is_missing() {
+    for (enforcement, models, status, is_ready) in [
+        ("strict", &["writer", "judge"][..], "healthy", true),
+        ("advisory", &["writer"], "degraded", true),
+        ("strict", &["writer"], "degraded", false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let node = start(dir.path(), enforcement, &Double::new(models)).await;
+        let (_, health) = Client::new(node.address(), dir.path()).get("/health").await;
+        assert!(health["status"] == status && health["inference_ready"] == is_ready, "{health}");
+        let is_named = health["reason"].as_str().is_some_and(|it| it.starts_with("judge, "));
+        assert_eq!(is_named, status == "degraded", "{health}");
+        node.shutdown().await;
+    }
 }
 
 #[test]
