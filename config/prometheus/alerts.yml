@@ -142,7 +142,7 @@ groups:
           action: >-
             Make room on the disk of data_dir, limit the log of envelopes (store.log_days_max, store.log_bytes_max), or
             move to a larger disk (bizra backup, bizra restore). The node goes on by itself when there is room.
-            Never remove node.redb: it holds what the node has proven and which nonces it has seen.
+            Never remove node.redb or node.wal: they hold what the node has proven and which nonces it has seen.
 
       - alert: BizraStoreReadOnly
         expr: bizra_store_writable == 0

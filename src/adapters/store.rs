@@ -3,7 +3,8 @@
 //!
 //! One thread writes. It takes what waits, at most 256 operations, into one transaction,
 //! so that many callers share the cost of one flush to disk; a lone operation waits for nobody.
-//! Nothing is acknowledged before its transaction is on disk. After a write error the store only
+//! Nothing is acknowledged before it is on disk: in a transaction or, for new envelopes, in the cheaper
+//! write-ahead log, from which they move to the tables with the next transaction. After a write error the store only
 //! reads until its disk takes writes again. Then the file is opened anew, from the last transaction
 //! that was acknowledged: what the disk has of a later one is not known. Nothing is written to a file that was
 //! moved, removed or written by another program.
@@ -18,8 +19,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use redb::backends::FileBackend;
@@ -46,6 +48,7 @@ mod replay;
 mod reputations;
 mod rows;
 mod tree;
+mod wal;
 mod writer;
 
 use about::Place;
@@ -54,6 +57,7 @@ pub use copy::snapshot;
 pub use patterns::{LoadedPatterns, Mended, PatternBatch, Written};
 pub use proposals::ProposalKept;
 pub use rows::{RowBatch, RowTable};
+use wal::WalRecord;
 use writer::{Op, Waiting, WriteJob, WriteOutcome, Writer};
 
 /// Name of the file in the data directory.
@@ -73,6 +77,9 @@ const CACHE_BYTES: usize = 32 << 20;
 
 /// What is written to another file to see whether the disk takes writes again: some transactions.
 const PROBE_BYTES: usize = 1 << 20;
+
+/// How long a reader waits for the write-ahead log to be applied. That takes milliseconds.
+const APPLY_WAIT: Duration = Duration::from_secs(30);
 
 /// Why the store did not do its part.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -147,6 +154,8 @@ struct Medium {
     /// Opens the database, the first time and after an error; with `true` it reads all of it and
     /// refuses what is damaged.
     open: Box<dyn Fn(bool) -> Result<Database, String> + Send>,
+    read_wal: Box<dyn Fn() -> io::Result<Vec<u8>> + Send>,
+    write_wal: Box<WriteWal>,
     /// Fails as long as the disk takes no writes.
     probe: Box<dyn Fn() -> io::Result<()> + Send>,
     /// What may still be written; `None` if that cannot be told, which stops nothing.
@@ -159,6 +168,9 @@ struct Medium {
     /// Where the file lies, if that can be told from where a copy of it would.
     place: Option<Place>,
 }
+
+/// Writes bytes at an offset, and flushes them.
+type WriteWal = dyn Fn(u64, &[u8]) -> io::Result<()> + Send;
 
 /// What shows that a file is still the one that this node writes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,7 +197,16 @@ impl Medium {
             .map_err(|error| error.to_string())?;
         let place = file.metadata().ok().map(|metadata| Place::of(&metadata));
         let seen = file.try_clone().map_err(|error| error.to_string())?;
+        wal::create(data_dir).map_err(|error| format!("{}: {error}", wal::FILE))?;
         Ok(Self {
+            read_wal: Box::new({
+                let dir = dir.clone();
+                move || wal::read(&dir)
+            }),
+            write_wal: Box::new({
+                let dir = dir.clone();
+                move |offset, bytes| wal::write(&dir, offset, bytes)
+            }),
             open: Box::new(move |is_checked| {
                 // The same file each time, whatever has its name by then.
                 let file = file.try_clone().map_err(|error| error.to_string())?;
@@ -254,6 +275,8 @@ struct Shared {
     copied_ms: AtomicI64,
     /// None once it is closed.
     db: RwLock<Option<Database>>,
+    /// What the write-ahead log has and the tables lack. A record leaves when its transaction is committed.
+    unapplied: RwLock<Vec<WalRecord>>,
     /// Why no envelope can be logged at present.
     refusal: ArcSwapOption<StoreError>,
     /// How long the log keeps its entries; unset is for ever.
@@ -262,6 +285,26 @@ struct Shared {
     twin_ms: OnceLock<i64>,
     /// What is plainly wrong with the clock at present.
     clock_fault: ArcSwapOption<ClockFault>,
+}
+
+impl Shared {
+    fn unapplied(&self) -> RwLockReadGuard<'_, Vec<WalRecord>> {
+        self.unapplied.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
+    ) -> Result<T, StoreError> {
+        let begun = {
+            let db = self.db.read().unwrap_or_else(PoisonError::into_inner);
+            db.as_ref().ok_or(StoreError::Closed)?.begin_read().map_err(redb::Error::from)
+        };
+        begun.and_then(|begun| read(&begun)).map_err(|error| match error {
+            redb::Error::DatabaseClosed => StoreError::Closed,
+            error => StoreError::Read(error.to_string()),
+        })
+    }
 }
 
 /// An open store. It is opened once and shared by everybody who uses it.
@@ -275,7 +318,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens or makes `node.redb` (mode 0600) in the data directory. No envelope is logged while
+    /// Opens or makes `node.redb` and `node.wal` (mode 0600) in the data directory. No envelope is logged while
     /// less than `free_bytes_min` of its file system is free. The first time that a store of an
     /// earlier version is opened, its log is written anew, once. A file that is a copy is read as a
     /// whole, once, and remembers that it is one: see [`Store::copied_ms`].
@@ -296,9 +339,10 @@ impl Store {
     fn start(medium: Medium) -> Result<Self, String> {
         // Where the library panics over a page that was not looked at when it was opened.
         let opened = catch_unwind(AssertUnwindSafe(|| about::open(&medium)));
-        let (db, about) = opened.unwrap_or_else(|_| Err(about::DAMAGED.to_owned()))?;
+        let (db, about, unapplied) = opened.unwrap_or_else(|_| Err(about::DAMAGED.to_owned()))?;
         let shared = Arc::new(Shared {
             db: RwLock::new(Some(db)),
+            unapplied: RwLock::new(unapplied),
             began_ms: about.began_ms.unwrap_or_default(),
             copied_ms: AtomicI64::new(about.copied_ms.unwrap_or_default()),
             ..Shared::default()
@@ -365,7 +409,7 @@ impl Store {
         self.submit(Op::ForgetUntil(until_ms)).await.map(|_| ())
     }
 
-    /// Answers when everything submitted before is on disk.
+    /// Answers when everything submitted before is on disk, and in the tables.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
@@ -379,6 +423,10 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], also if its entry is damaged.
     pub fn find_envelope(&self, id: EnvelopeId) -> Result<Option<Vec<u8>>, StoreError> {
+        if let Some(record) = self.shared.unapplied().iter().find(|it| it.head.id == id) {
+            let json = log::unpacked(&record.packed);
+            return json.map(Some).map_err(|error| StoreError::Read(error.to_string()));
+        }
         self.read(|read| log::find(read, id))
     }
 
@@ -387,15 +435,18 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn find_head(&self, id: EnvelopeId) -> Result<Option<EnvelopeHead>, StoreError> {
+        if let Some(record) = self.shared.unapplied().iter().find(|it| it.head.id == id) {
+            return Ok(Some(record.head));
+        }
         self.read(|read| log::head(read, id))
     }
 
-    /// Lists a page of the log, newest first. Reads the disk.
+    /// Lists a page of the log, newest first. Reads the disk, and may wait for a transaction.
     ///
     /// # Errors
-    /// [`StoreError::Read`].
+    /// [`StoreError::Read`], or why the newest envelopes cannot be put into the tables.
     pub fn page(&self, page: &LogRange) -> Result<Vec<EnvelopeHead>, StoreError> {
-        self.read(|read| log::page(read, page))
+        self.read_all(|read| log::page(read, page))
     }
 
     /// Whether an envelope of this id and content was consumed and has not expired. Reads the disk.
@@ -432,14 +483,23 @@ impl Store {
         &self,
         read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
     ) -> Result<T, StoreError> {
-        let begun = {
-            let db = self.shared.db.read().unwrap_or_else(PoisonError::into_inner);
-            db.as_ref().ok_or(StoreError::Closed)?.begin_read().map_err(redb::Error::from)
-        };
-        begun.and_then(|begun| read(&begun)).map_err(|error| match error {
-            redb::Error::DatabaseClosed => StoreError::Closed,
-            error => StoreError::Read(error.to_string()),
-        })
+        self.shared.read(read)
+    }
+
+    /// Reads tables that have every envelope which was acknowledged, and so may wait for a transaction. While the
+    /// disk takes none this fails, rather than tell of less than there is.
+    fn read_all<T>(
+        &self,
+        read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
+    ) -> Result<T, StoreError> {
+        if !self.shared.unapplied().is_empty() {
+            let (done, applied) = sync_channel(1);
+            drop(self.enqueue(Op::Apply(done))?);
+            applied.recv_timeout(APPLY_WAIT).map_err(|error| {
+                StoreError::Read(format!("its newest envelopes are not in its tables: {error}"))
+            })??;
+        }
+        self.read(read)
     }
 
     /// Writes what waits, then gives up the file: another may open it when this returns, whoever still

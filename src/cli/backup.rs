@@ -197,8 +197,10 @@ fn put_back(from: &Path, data_dir: &Path) -> Result<(), CliError> {
     if let Some(there) = [STORE, KEYS].iter().find(|name| data_dir.join(name).exists())
         && !was_cut_off
     {
-        let text =
-            format!("{} is there already; move it away first", data_dir.join(there).display());
+        let text = format!(
+            "{} is there already; move it away first, and node.wal with it",
+            data_dir.join(there).display()
+        );
         return Err(CliError::Usage(text));
     }
     if parts.exists() {

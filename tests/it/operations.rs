@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::live::*;
+use crate::support::random::Random;
 
 const CONSUME: &str = "/pci/envelope/verify?consume=true";
 
@@ -47,9 +48,11 @@ async fn a_node_whose_disk_takes_nothing_says_so_and_recovers_by_itself() {
     until_ready(&client, true).await;
     let (status, first) = answered(&client).await;
     assert_eq!(status, 200, "{first}");
-    let store = folder.path().join("node.redb");
-    limit_files(&process, Some(fs::metadata(&store).unwrap().len() / 2));
-    let (status, refused) = client.envelope(json!("x".repeat(100_000))).await;
+    // Enough for the audit record, and too little for both files of the store, also after compression.
+    limit_files(&process, Some(16 << 10));
+    let mut random = Random(1);
+    let noise: Vec<u64> = (0..20_000).map(|_| random.below(10_000)).collect();
+    let (status, refused) = client.envelope(json!(noise)).await;
     assert_eq!((status, &refused["code"]), (503, &json!("ENVELOPE_UNAVAILABLE")));
     let told = until_ready(&client, false).await;
     assert_eq!(told["status"], 503, "{told}");

@@ -6,6 +6,7 @@
 //! thing twice.
 
 use std::fs::Metadata;
+use std::mem::take;
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
@@ -17,8 +18,9 @@ use tracing::{error, warn};
 
 use super::copy::TableCopier;
 use super::replay::ReplayTables;
+use super::wal::WalRecord;
 use super::writer::Op;
-use super::{Medium, Store, StoreError, durable, log, unless_absent};
+use super::{Medium, Store, StoreError, durable, log, unless_absent, wal};
 use crate::clock;
 use crate::domain::bytes::{from_hex, to_hex};
 use crate::domain::envelope::verify::FUTURE_MS_MAX;
@@ -40,12 +42,12 @@ const COPIED: &str = "copied_ms";
 const LOG: &str = "log";
 
 /// The version that is written here. The second one keeps the log small and lets it forget; the third has a
-/// transparency log.
-const FORMAT_NOW: u64 = 3;
+/// transparency log; the fourth a write-ahead log, which an earlier version would overlook.
+const FORMAT_NOW: u64 = 4;
 
 /// What is wrong with a file that cannot be read.
 pub(super) const DAMAGED: &str = "it is damaged, or was copied while its node ran; put a backup in its place \
-                                  (`bizra backup` makes them), or move it away to begin anew";
+                                  (`bizra backup` makes them), or move it away, with node.wal, to begin anew";
 
 /// Where a file lies: its number in its file system, and when it was made there, in nanoseconds. A copy
 /// has others; what was only moved has not.
@@ -107,8 +109,9 @@ impl About {
     }
 }
 
-/// Opens a store of any version up to this one, and brings it up to this one.
-pub(super) fn open(medium: &Medium) -> Result<(Database, About), String> {
+/// Opens a store of any version up to this one, and brings it up to this one. The records are those that its
+/// write-ahead log has and its tables lack.
+pub(super) fn open(medium: &Medium) -> Result<(Database, About, Vec<WalRecord>), String> {
     let text = |error: redb::Error| error.to_string();
     let mut db = (medium.open)(false)?;
     let mut about = About::read(&db).map_err(text)?;
@@ -121,6 +124,7 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About), String> {
         drop(db);
         db = (medium.open)(true)?;
     }
+    let mut unapplied = Vec::new();
     match about.format {
         Some(format) if format > FORMAT_NOW => {
             return Err(format!(
@@ -128,7 +132,12 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About), String> {
                  {FORMAT_NOW}); install that version again, or restore a backup from before"
             ));
         }
-        Some(FORMAT_NOW) => {}
+        Some(FORMAT_NOW) => {
+            let bytes = (medium.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
+            let read = db.begin_read().map_err(|error| error.to_string())?;
+            unapplied = wal::unapplied(&read, &bytes).map_err(text)?;
+        }
+        Some(3) => {}
         Some(2) => log::grow_tree(&db)?,
         _ => log::upgrade(&db)?,
     }
@@ -138,7 +147,7 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About), String> {
     {
         let mut drawn = [0; 16];
         getrandom::fill(&mut drawn).map_err(|error| error.to_string())?;
-        settle(&db, medium.place, is_copy, &to_hex(&drawn)).map_err(text)?;
+        settle(&db, medium.place, is_copy, &to_hex(&drawn), &take(&mut unapplied)).map_err(text)?;
         about = About::read(&db).map_err(text)?;
     }
     if about.copied_ms.is_some() {
@@ -147,7 +156,7 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About), String> {
              does not run any more (bizra restore --accept)"
         );
     }
-    Ok((db, about))
+    Ok((db, about, unapplied))
 }
 
 /// Writes down what the store is from now on. `new_log` names its transparency log if it has no name, or
@@ -157,8 +166,11 @@ fn settle(
     place: Option<Place>,
     is_copy: bool,
     new_log: &str,
+    unapplied: &[WalRecord],
 ) -> Result<(), redb::Error> {
     let (write, now_ms) = (durable(db)?, clock::now_ms());
+    // Under another name the log would not know them again.
+    wal::apply(&write, unapplied)?;
     {
         let mut table = write.open_table(ABOUT)?;
         let is_new = table.get(BEGAN)?.is_none();

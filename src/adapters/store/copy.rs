@@ -8,7 +8,7 @@ use redb::backends::FileBackend;
 use redb::{ConcurrencyMode, Database, Key, ReadTransaction, ReadableDatabase, ReadableTable};
 use redb::{TableDefinition, TableHandle, Value, WriteTransaction};
 
-use super::{CACHE_BYTES, FILE, StoreError, unless_absent};
+use super::{CACHE_BYTES, FILE, StoreError, unless_absent, wal};
 use super::{about, log, patterns, preferences, proposals, replay, reputations, rows, tree};
 
 /// Tables that no copy has: one of earlier versions that nobody reads, and the membership in a federation, with
@@ -49,6 +49,9 @@ pub fn snapshot(data_dir: &Path, to: &Path) -> Result<(), StoreError> {
     let (from, to) = (data_dir.join(FILE), to.join(FILE));
     let failed =
         |path: &Path, reason: String| StoreError::Open { path: path.display().to_string(), reason };
+    // Before the tables: what has left this file by then is in them.
+    let ahead = wal::read(data_dir);
+    let ahead = ahead.map_err(|error| failed(&data_dir.join(wal::FILE), error.to_string()))?;
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_concurrency_mode(ConcurrencyMode::SingleWriter);
     let store = builder.open_read_only(&from);
@@ -76,6 +79,7 @@ pub fn snapshot(data_dir: &Path, to: &Path) -> Result<(), StoreError> {
         if let Some(name) = tables.left.first() {
             return Err(redb::Error::TableDoesNotExist(format!("{name} (in this version)")));
         }
+        wal::apply(&write, &wal::unapplied(&read, &ahead)?)?;
         write.commit()?;
         Ok(copy.close()?)
     };

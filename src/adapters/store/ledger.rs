@@ -1,14 +1,14 @@
-//! The books: one sum for each day, account, machine and model. The charge for an answer is written in the
-//! transaction of its envelope, and only if that is new. So it costs no flush of its own, and whoever dies when, an
+//! The books: one sum for each day, account, machine and model. The charge for an answer is written
+//! together with its envelope, and only if that is new. So it costs no flush of its own, and whoever dies when, an
 //! answer is paid exactly once.
 
 use std::collections::BTreeMap;
 
 use redb::{ReadableTable, WriteTransaction};
 
-use super::rows::parse;
+use super::rows::{end_of, parse};
 use super::writer::Op;
-use super::{RowBatch, RowTable, Store, StoreError};
+use super::{RowBatch, RowTable, Store, StoreError, log, unless_absent};
 use crate::domain::identity::PublicKey;
 use crate::domain::ledger::{
     ALL_TIME, Budgets, DAYS_KEPT, LOCAL, OWNER, Posting, Usage, UsageReceipt, day_of,
@@ -27,14 +27,20 @@ fn receipt_key(provider: PublicKey, consumer: PublicKey) -> String {
     format!("receipt/{provider}/{consumer}")
 }
 
-/// Books debits with their credits.
-pub(super) fn post(write: &WriteTransaction, debits: &[&Posting]) -> Result<(), redb::Error> {
-    let Some(first) = debits.first() else { return Ok(()) };
+/// Adds up those of the same key.
+fn sums(postings: impl Iterator<Item = Posting>) -> BTreeMap<String, Posting> {
     let mut sums = BTreeMap::<String, Posting>::new();
-    for it in debits.iter().flat_map(|debit| debit.entries()) {
+    for it in postings {
         let key = posting_key(it.day, &it.account, &it.machine, &it.model);
         sums.entry(key).and_modify(|sum| sum.usage += it.usage).or_insert(it);
     }
+    sums
+}
+
+/// Books debits with their credits.
+pub(super) fn post(write: &WriteTransaction, debits: &[&Posting]) -> Result<(), redb::Error> {
+    let Some(first) = debits.first() else { return Ok(()) };
+    let sums = sums(debits.iter().flat_map(|debit| debit.entries()));
     let mut table = write.open_table(RowTable::Ledger.definition())?;
     let mut has_grown = false;
     for (key, mut sum) in sums {
@@ -75,7 +81,30 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn postings(&self, day: u32) -> Result<Vec<Posting>, StoreError> {
-        self.rows(RowTable::Ledger, &day_key(day))
+        self.sums_below(day, &day_key(day))
+    }
+
+    /// The sums of a day whose keys begin with `prefix`, with what is only in the write-ahead log.
+    fn sums_below(&self, day: u32, prefix: &str) -> Result<Vec<Posting>, StoreError> {
+        // Before the tables: what has left the log by then is in them.
+        let mut ahead = Vec::new();
+        for record in self.shared.unapplied().iter() {
+            let entries = record.debit.iter().filter(|it| day == it.day || day == ALL_TIME);
+            ahead.extend(entries.flat_map(Posting::entries).map(|it| (record.number, it)));
+        }
+        self.read(|read| {
+            let size = log::size(read)?;
+            let unapplied = ahead.into_iter().filter(|(number, _)| *number >= size);
+            let mut all: Vec<Posting> = unapplied.map(|(_, it)| it).collect();
+            if let Some(table) = unless_absent(read.open_table(RowTable::Ledger.definition()))? {
+                for row in table.range(prefix..end_of(prefix).as_str())? {
+                    let (key, json) = row?;
+                    all.push(parse(key.value(), json.value())?);
+                }
+            }
+            let sums = sums(all.into_iter()).into_iter();
+            Ok(sums.filter(|(key, _)| key.starts_with(prefix)).map(|(_, sum)| sum).collect())
+        })
     }
 
     /// What this node has given to a member and has taken from it, by its own books.
@@ -85,9 +114,8 @@ impl Store {
     pub fn given_and_taken(&self, member: PublicKey) -> Result<(Usage, Usage), StoreError> {
         let member = member_account(member.node_id());
         let total = |account: &str, machine: &str| {
-            let row =
-                self.row::<Posting>(RowTable::Ledger, &posting_key(ALL_TIME, account, machine, ""));
-            row.map(|row| row.map(|it| it.usage).unwrap_or_default())
+            let sums = self.sums_below(ALL_TIME, &posting_key(ALL_TIME, account, machine, ""));
+            sums.map(|sums| sums.first().map(|it| it.usage).unwrap_or_default())
         };
         Ok((total(&member, LOCAL)?, total(OWNER, &member)?))
     }

@@ -4,17 +4,17 @@
 //! Envelopes are alike: the same names, the same gates. So each is compressed after a text that has what
 //! they share, which makes it a quarter of what it was.
 
-use std::io::{self, Read, Write};
+use std::cell::RefCell;
+use std::io::{self, Read};
 
 use flate2::bufread::ZlibDecoder;
-use flate2::write::ZlibEncoder;
-use flate2::{Compress, Compression, Decompress};
+use flate2::{Compress, Compression, Decompress, FlushCompress, Status};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use redb::{TableError, WriteTransaction};
 
 use super::copy::TableCopier;
 use super::tree::TreeTable;
-use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, durable, unless_absent};
+use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, durable, unless_absent, wal};
 use crate::clock;
 use crate::domain::envelope::{
     ENVELOPE_BYTES_MAX, EnvelopeHead, EnvelopeId, LogRange, LogRetention, SealedEnvelope,
@@ -37,8 +37,8 @@ const BYTES: &str = "bytes";
 /// What an entry takes beside its envelope: its head, its place in both indexes, and unused room.
 const HEAD_BYTES: u64 = 256;
 
-/// Entries removed in one transaction, so that a smaller limit does not make it a long one.
-const PRUNED_MAX: usize = 512;
+/// Entries removed in one transaction: more than it can add, and so few that a smaller limit does not make it a long one.
+const PRUNED_MAX: usize = wal::RECORDS_MAX + 2 * BATCH_MAX;
 
 /// The log's tables, open for writing.
 pub(super) struct LogTables<'t> {
@@ -75,23 +75,34 @@ impl<'t> LogTables<'t> {
             let json = entry.map(|entry| unpacked(entry.value())).transpose()?;
             return Ok(Appended::Existing(json));
         }
-        // The newest entry is never removed, so no number comes twice.
-        let number = self.envelopes.last()?.map_or(0, |(number, _)| number.value() + 1);
-        let packed = packed(logged_ms, json)?;
-        self.envelopes.insert(number, packed.as_slice())?;
-        self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
-        self.times.insert((head.at_ms, &head.id.0), ())?;
-        self.tree.push(number, entry)?;
-        self.grow(packed.len(), true)?;
+        self.push([(head, entry, packed(logged_ms, json)?.as_slice())])?;
         Ok(Appended::New)
     }
 
-    fn grow(&mut self, entry_bytes: usize, is_more: bool) -> Result<u64, redb::Error> {
-        let before = self.state.get(BYTES)?.map_or(0, |bytes| bytes.value());
-        let entry = entry_bytes as u64 + HEAD_BYTES;
-        let bytes = if is_more { before + entry } else { before.saturating_sub(entry) };
+    /// Adds [`packed`] envelopes whose ids are not there.
+    pub(super) fn push<'a>(
+        &mut self,
+        rows: impl IntoIterator<Item = (&'a EnvelopeHead, &'a Hash, &'a [u8])>,
+    ) -> Result<(), redb::Error> {
+        let mut bytes = self.bytes()?;
+        for (number, (head, entry, packed)) in (self.size()?..).zip(rows) {
+            self.envelopes.insert(number, packed)?;
+            self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
+            self.times.insert((head.at_ms, &head.id.0), ())?;
+            self.tree.push(number, entry)?;
+            bytes += packed.len() as u64 + HEAD_BYTES;
+        }
         self.state.insert(BYTES, bytes)?;
-        Ok(bytes)
+        Ok(())
+    }
+
+    /// As [`size`].
+    pub(super) fn size(&self) -> Result<u64, redb::Error> {
+        next_number(&self.envelopes)
+    }
+
+    fn bytes(&self) -> Result<u64, redb::Error> {
+        Ok(self.state.get(BYTES)?.map_or(0, |bytes| bytes.value()))
     }
 
     /// Removes the oldest envelopes as long as there are more, or older ones, than there may be. Their heads
@@ -103,7 +114,7 @@ impl<'t> LogTables<'t> {
     ) -> Result<(), redb::Error> {
         let since_ms = retention.age_ms_max.map_or(i64::MIN, |age| now_ms.saturating_sub(age));
         let bytes_max = retention.bytes_max.unwrap_or(u64::MAX);
-        let mut bytes = self.state.get(BYTES)?.map_or(0, |bytes| bytes.value());
+        let mut bytes = self.bytes()?;
         let last = self.envelopes.last()?.map(|(number, _)| number.value());
         for _ in 0..PRUNED_MAX {
             let first = self.envelopes.first()?.map(|(number, entry)| {
@@ -118,10 +129,21 @@ impl<'t> LogTables<'t> {
                 break;
             }
             self.envelopes.remove(number)?;
-            bytes = self.grow(entry_bytes, false)?;
+            bytes = bytes.saturating_sub(entry_bytes as u64 + HEAD_BYTES);
+            self.state.insert(BYTES, bytes)?;
         }
         Ok(())
     }
+}
+
+/// The newest entry is never removed, so no number comes twice.
+fn next_number(envelopes: &impl ReadableTable<u64, &'static [u8]>) -> Result<u64, redb::Error> {
+    Ok(envelopes.last()?.map_or(0, |(number, _)| number.value() + 1))
+}
+
+/// How many envelopes were ever put into the tables.
+pub(super) fn size(read: &ReadTransaction) -> Result<u64, redb::Error> {
+    unless_absent(read.open_table(ENVELOPES))?.map_or(Ok(0), |table| next_number(&table))
 }
 
 /// Bytes before the compressed JSON of an entry.
@@ -136,15 +158,26 @@ fn time_of(entry: &[u8]) -> i64 {
 const COMMON: &[u8] = include_bytes!("common.txt");
 
 /// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) with [`COMMON`] as its dictionary.
-fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
-    let mut deflate = Compress::new(Compression::new(3), false);
-    deflate.set_dictionary(COMMON)?;
-    let mut encoder = ZlibEncoder::new_with_compress(logged_ms.to_be_bytes().to_vec(), deflate);
-    encoder.write_all(json)?;
-    encoder.finish()
+pub(super) fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
+    thread_local! {
+        /// Making one takes as long as using it.
+        static DEFLATE: RefCell<Compress> = Compress::new(Compression::new(3), false).into();
+    }
+    DEFLATE.with_borrow_mut(|deflate| {
+        deflate.reset();
+        deflate.set_dictionary(COMMON)?;
+        let mut entry = logged_ms.to_be_bytes().to_vec();
+        loop {
+            entry.reserve(json.len() / 4 + 64);
+            let rest = &json[deflate.total_in() as usize..];
+            if deflate.compress_vec(rest, &mut entry, FlushCompress::Finish)? == Status::StreamEnd {
+                return Ok(entry);
+            }
+        }
+    })
 }
 
-fn unpacked(entry: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn unpacked(entry: &[u8]) -> io::Result<Vec<u8>> {
     let mut inflate = Decompress::new(false);
     inflate.set_dictionary(COMMON)?;
     let packed = entry.get(TIME_BYTES..).unwrap_or_default();
@@ -286,7 +319,7 @@ fn unmoved(db: &Database) -> Result<Unmoved, redb::Error> {
 }
 
 fn head_of(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeHead, String> {
-    match SealedEnvelope::from_trusted_bytes(json).and_then(|sealed| EnvelopeHead::of(&sealed)) {
+    match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.head) {
         Ok(head) if head.id == id => Ok(head),
         Ok(head) => Err(format!("log entry {id} holds envelope {}", head.id)),
         Err(error) => Err(format!("log entry {id} is damaged: {error}")),
@@ -323,7 +356,7 @@ fn move_some(
 
 fn entry(json: &[u8]) -> Result<Hash, String> {
     let sealed = SealedEnvelope::from_trusted_bytes(json)?;
-    entry_of(&sealed.json).map_err(|error| error.to_string())
+    entry_of(&sealed.to_value()).map_err(|error| error.to_string())
 }
 
 /// Entries of the transparency log that one transaction of [`grow_tree`] makes.
@@ -347,7 +380,7 @@ fn grow_some(db: &Database) -> Result<Result<bool, String>, redb::Error> {
     {
         let mut log = LogTables::open(&write)?;
         let first = log.tree.size()?;
-        let end = log.envelopes.last()?.map_or(0, |(number, _)| number.value() + 1);
+        let end = log.size()?;
         if first >= end {
             return Ok(Ok(false));
         }
@@ -369,9 +402,20 @@ fn grow_some(db: &Database) -> Result<Result<bool, String>, redb::Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use flate2::write::DeflateEncoder;
 
     use super::*;
+
+    #[test]
+    fn an_entry_is_read_whatever_was_packed_before_it() {
+        let mut noise = vec![0; 300_000];
+        getrandom::fill(&mut noise).unwrap();
+        for json in [COMMON, &noise, b"", &noise[..70], &COMMON.repeat(100), COMMON] {
+            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap(), json);
+        }
+    }
 
     #[test]
     fn an_entry_that_was_compressed_behind_the_common_text_is_read() {

@@ -98,7 +98,7 @@ impl RowBatch {
 }
 
 /// A key behind those that begin with `prefix`.
-fn end_of(prefix: &str) -> String {
+pub(super) fn end_of(prefix: &str) -> String {
     format!("{prefix}{}", char::MAX)
 }
 

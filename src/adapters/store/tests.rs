@@ -8,6 +8,7 @@ mod patterns;
 mod preferences;
 mod proposals;
 mod tree;
+mod wal;
 
 use disk::Disk;
 
@@ -157,6 +158,7 @@ async fn closing_leaves_the_file_to_another_whoever_holds_or_reads_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Store::open(dir.path(), 0).unwrap());
     store.append_envelope(head(ID), ENTRY, b"one".to_vec(), None).await.unwrap();
+    store.flush().await.unwrap();
     let (closed, reading) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
     let reader = std::thread::spawn({
         let store = Arc::clone(&store);

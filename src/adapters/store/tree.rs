@@ -84,9 +84,9 @@ impl Store {
     /// What the transparency log holds now, all of it on disk. Reads the disk.
     ///
     /// # Errors
-    /// [`StoreError::Read`].
+    /// As [`Store::page`].
     pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {
-        self.read(|read| match unless_absent(read.open_table(TREE))? {
+        self.read_all(|read| match unless_absent(read.open_table(TREE))? {
             Some(table) => checkpoint(read, &table),
             None => {
                 let Ok(root) = Tree::new(0, |_| Ok::<_, std::convert::Infallible>(vec![])).root();
@@ -99,9 +99,9 @@ impl Store {
     /// far. Reads the disk.
     ///
     /// # Errors
-    /// [`StoreError::Read`].
+    /// As [`Store::page`].
     pub fn tile(&self, tile: Tile, are_entries: bool) -> Result<Option<Vec<Hash>>, StoreError> {
-        self.read(|read| {
+        let find = |read: &ReadTransaction| {
             let Some(table) = unless_absent(read.open_table(TREE))? else { return Ok(None) };
             let is_there = Tile::of(size(&table)?, tile.level, tile.index)
                 .is_some_and(|now| tile.width <= now.width);
@@ -109,10 +109,14 @@ impl Store {
                 return Ok(None);
             }
             Ok(Some(if are_entries { rows(&table, tile)? } else { hashes(&table, tile)? }))
-        })
+        };
+        match self.read(find)? {
+            None => self.read_all(find),
+            found => Ok(found),
+        }
     }
 
-    /// Proves that the first `new` entries begin with the first `old`. Reads the disk.
+    /// Proves that the `new` entries of a checkpoint begin with the first `old`. Reads the disk.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -150,12 +154,12 @@ impl Store {
     /// that they lead to; `None` if it is not in the log. Reads the disk.
     ///
     /// # Errors
-    /// [`StoreError::Read`].
+    /// As [`Store::page`].
     pub fn prove(
         &self,
         id: EnvelopeId,
     ) -> Result<Option<(u64, Vec<Hash>, Checkpoint)>, StoreError> {
-        self.read(|read| {
+        self.read_all(|read| {
             let Some(index) = log::number(read, id)? else { return Ok(None) };
             let table = read.open_table(TREE)?;
             if table.get((0, index))?.is_none_or(|entry| *entry.value() == UNKNOWN_ENTRY) {

@@ -2,11 +2,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use redb::Database;
+use redb::{Database, ReadTransaction};
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
@@ -17,6 +17,7 @@ use super::preferences::{PreferenceTable, StoredObservation, Taken};
 use super::proposals::{Placed, ProposalRow, Proposals};
 use super::replay::ReplayTables;
 use super::reputations::{self, Punishment};
+use super::wal::{self, WalRecord};
 use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, HEADER_BYTES, Medium, NonceRecorded, Shared};
 use super::{RowBatch, StoreError, about, durable, federation, ledger, log};
 use crate::domain::envelope::{EnvelopeHead, LogClock, LogRetention};
@@ -75,6 +76,8 @@ pub(super) enum Op {
     Federation(Vec<u8>),
     Rows(RowBatch),
     Flush,
+    /// The same for a reader on a thread, which cannot await its answer.
+    Apply(SyncSender<Result<(), StoreError>>),
 }
 
 #[derive(Debug)]
@@ -117,7 +120,10 @@ impl Drop for Waiting {
 impl WriteJob {
     /// Who waited may have left; what is written is written.
     fn answer(self, outcome: Result<WriteOutcome, StoreError>) {
-        let _ = self.reply.send(outcome);
+        match self.op {
+            Op::Apply(done) => _ = done.try_send(outcome.map(drop)),
+            _ => _ = self.reply.send(outcome),
+        }
     }
 }
 
@@ -129,6 +135,10 @@ pub(super) struct Writer {
     broken: Option<StoreError>,
     /// The header of the file after the last transaction; unset after one that failed.
     header: Option<[u8; HEADER_BYTES]>,
+    /// Where the next record of the write-ahead log goes.
+    wal_bytes: usize,
+    /// Whether a write to it failed, and may have left records that nobody was told of.
+    is_wal_doubtful: bool,
     /// The time by which the log ages, and when it was last read.
     log_clock: (LogClock, Instant),
     /// When the disk was last looked at.
@@ -146,8 +156,23 @@ impl Writer {
         };
         let log_clock = (LogClock::since(newest_ms), now);
         let header = (medium.file)().ok().map(|file| file.header);
-        let mut writer =
-            Self { shared, medium, broken: None, header, log_clock, looked: now, pruned: now };
+        let mut writer = Self {
+            shared,
+            medium,
+            broken: None,
+            header,
+            wal_bytes: 0,
+            is_wal_doubtful: false,
+            log_clock,
+            looked: now,
+            pruned: now,
+        };
+        let envelopes = writer.shared.unapplied().len();
+        if envelopes > 0 {
+            info!(envelopes, "the store takes up what the last run left in {}", wal::FILE);
+        }
+        // On a full disk the store then begins read-only.
+        writer.apply_wal();
         writer.read_clock();
         writer.show();
         writer
@@ -158,8 +183,11 @@ impl Writer {
         loop {
             match jobs.recv_timeout(LOOK_PAUSE) {
                 Ok(first) => self.take(first, jobs),
-                Err(RecvTimeoutError::Timeout) => self.look(),
-                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {
+                    self.apply_wal();
+                    self.look();
+                }
+                Err(RecvTimeoutError::Disconnected) => return self.apply_wal(),
             }
         }
     }
@@ -196,6 +224,10 @@ impl Writer {
                 }
             }
         }
+        if self.write_ahead(&batch).is_some() {
+            let new = || Ok(WriteOutcome::Appended(Appended::New));
+            return batch.into_iter().for_each(|job| job.answer(new()));
+        }
         match self.write(batch.iter().map(|job| &job.op)) {
             Ok(outcomes) => {
                 for (job, outcome) in batch.into_iter().zip(outcomes) {
@@ -205,6 +237,59 @@ impl Writer {
             Err(refused) => {
                 batch.into_iter().for_each(|job| job.answer(Err(refused.clone())));
             }
+        }
+    }
+
+    /// Writes a batch of nothing but new envelopes to the write-ahead log. `None` if it is another batch, there is no
+    /// room, or anything fails: a transaction then does it, or finds out why not.
+    fn write_ahead(&mut self, batch: &[WriteJob]) -> Option<()> {
+        let appends = batch.iter().map(|job| match &job.op {
+            Op::Append { head, entry, json, debit } => Some((head, entry, json, debit)),
+            _ => None,
+        });
+        let appends = appends.collect::<Option<Vec<_>>>()?;
+        let mut ids: Vec<_> = self.shared.unapplied().iter().map(|it| it.head.id).collect();
+        let waiting = ids.len();
+        // As if nothing could be compressed, so that nothing is compressed twice.
+        let bytes_max = self.wal_bytes + appends.iter().map(|it| it.2.len()).sum::<usize>();
+        if waiting + batch.len() > wal::RECORDS_MAX || bytes_max > wal::BYTES_MAX {
+            return None;
+        }
+        self.check_file().ok()?;
+        let look = |read: &ReadTransaction| {
+            for (head, ..) in &appends {
+                if ids.contains(&head.id) || log::number(read, head.id)?.is_some() {
+                    return Ok(None);
+                }
+                ids.push(head.id);
+            }
+            Ok(Some((about::log(read)?, log::size(read)? + waiting as u64)))
+        };
+        // The library panics at some pages that it cannot read.
+        let (name, first) =
+            catch_unwind(AssertUnwindSafe(|| self.shared.read(look))).ok()?.ok()??;
+        let (now_ms, mut records, mut bytes) = (self.read_clock(), Vec::new(), Vec::new());
+        for (number, (head, entry, json, debit)) in (first..).zip(appends) {
+            let (debit, packed) = (debit.as_deref().cloned(), log::packed(now_ms, json).ok()?);
+            let record = WalRecord { number, head: *head, entry: *entry, debit, packed };
+            record.encode(&name, &mut bytes);
+            records.push(record);
+        }
+        if let Err(error) = (self.medium.write_wal)(self.wal_bytes as u64, &bytes) {
+            if !std::mem::replace(&mut self.is_wal_doubtful, true) {
+                warn!(%error, "{} takes no writes; envelopes go the slower way", wal::FILE);
+            }
+            return None;
+        }
+        self.wal_bytes += bytes.len();
+        self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).extend(records);
+        Some(())
+    }
+
+    /// Moves what the write-ahead log has into the tables. If that fails, it stays there, and the failure is known.
+    fn apply_wal(&mut self) {
+        if self.broken.is_none() && !self.shared.unapplied().is_empty() {
+            let _ = self.write([&Op::Flush].into_iter());
         }
     }
 
@@ -305,10 +390,15 @@ impl Writer {
         let db = self.shared.db.read().unwrap_or_else(PoisonError::into_inner);
         let retention = self.shared.retention.get();
         let db = db.as_ref().ok_or("its file could not be opened again")?;
+        let write = || write(db, &self.shared.unapplied(), ops, retention.copied(), now_ms);
         // The library panics at some pages that it cannot read.
-        catch_unwind(AssertUnwindSafe(|| write(db, ops, retention.copied(), now_ms)))
-            .map_err(|_| about::DAMAGED.to_owned())
-            .and_then(|written| written.map_err(|error| error.to_string()))
+        let written = catch_unwind(AssertUnwindSafe(write)).map_err(|_| about::DAMAGED)?;
+        let outcomes = written.map_err(|error| error.to_string())?;
+        self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.wal_bytes = 0;
+        self.is_wal_doubtful =
+            self.is_wal_doubtful && (self.medium.write_wal)(0, &wal::END).is_err();
+        Ok(outcomes)
     }
 
     /// Opens the file anew if the disk takes writes. The library gives a database up after an error;
@@ -361,23 +451,30 @@ fn size(op: &Op) -> usize {
         | Op::SetOwner(_)
         | Op::AcceptCopy
         | Op::PruneLog
-        | Op::Flush => 0,
+        | Op::Flush
+        | Op::Apply(_) => 0,
     }
 }
 
 fn write<'a>(
     db: &Database,
+    unapplied: &[WalRecord],
     ops: impl Iterator<Item = &'a Op>,
     retention: Option<LogRetention>,
     now_ms: i64,
 ) -> Result<Vec<WriteOutcome>, redb::Error> {
     let write = durable(db)?;
+    wal::apply(&write, unapplied)?;
     let mut outcomes = Vec::new();
     {
         // Opening a table costs as much as writing a row.
         let (mut log, mut window, mut proposals) = (None, None, None);
         let (mut patterns, mut preferences) = (None, None);
         let (mut closed, mut debits) = (None, Vec::new());
+        if !unapplied.is_empty() {
+            // It has grown, and so is pruned.
+            or_open(&mut log, || LogTables::open(&write))?;
+        }
         for op in ops {
             outcomes.push(match op {
                 Op::Charge(debit) => {
@@ -448,7 +545,7 @@ fn write<'a>(
                     batch.write(&write)?;
                     WriteOutcome::Flushed
                 }
-                Op::Flush => WriteOutcome::Flushed,
+                Op::Flush | Op::Apply(_) => WriteOutcome::Flushed,
             });
         }
         ledger::post(&write, &debits)?;

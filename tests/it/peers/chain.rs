@@ -238,6 +238,8 @@ async fn witnesses_cosign_a_log_until_it_is_rewritten() {
 
     let stopped = own.stop().await;
     std::fs::write(&store, old).unwrap();
+    // Or the node would find there what the old store lacks.
+    std::fs::remove_file(store.with_extension("wal")).unwrap();
     let own = start(stopped).await;
     own.client.envelope(json!("never said")).await;
     let chain =

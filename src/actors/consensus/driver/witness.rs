@@ -57,7 +57,8 @@ impl Driver {
         if self.witnessing.offered.is_some_and(|at| at.elapsed() < self.actor.chain.witness_every) {
             return Ok(());
         }
-        let new = self.actor.store.run_blocking(Store::checkpoint).await?;
+        // There is none while the disk takes no writes, which the node's health tells.
+        let Ok(new) = self.actor.store.run_blocking(Store::checkpoint).await else { return Ok(()) };
         self.witnessing.origin = new.origin();
         let old = state.checkpoint(&self.witnessing.origin);
         if old.as_ref().map_or(new.size == 0, |old| *old == new) {

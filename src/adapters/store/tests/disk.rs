@@ -14,15 +14,20 @@ const SECTOR: usize = 512;
 /// Images kept for each flush.
 const CUTS_PER_FLUSH: u64 = 8;
 
+/// The tables and the write-ahead log.
+type Files = [Vec<u8>; 2];
+const TABLES: usize = 0;
+const WAL: usize = 1;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    written: Arc<Mutex<Vec<u8>>>,
-    flushed: Arc<Mutex<Vec<u8>>>,
+    written: Arc<Mutex<Files>>,
+    flushed: Arc<Mutex<Files>>,
     /// Operations until the first that fails; negative when none does.
     works_for: Arc<AtomicI64>,
     is_limited: Arc<AtomicBool>,
     keeps_cuts: Arc<AtomicBool>,
-    cuts: Arc<Mutex<Vec<Vec<u8>>>>,
+    cuts: Arc<Mutex<Vec<Files>>>,
     chance: Arc<AtomicU64>,
     was_repaired: Arc<AtomicBool>,
     free_bytes: Arc<AtomicU64>,
@@ -36,8 +41,13 @@ impl Disk {
     }
 
     pub(super) fn open_with_floor(&self, free_bytes_min: u64) -> Store {
+        self.try_open(free_bytes_min).unwrap()
+    }
+
+    pub(super) fn try_open(&self, free_bytes_min: u64) -> Result<Store, String> {
         let (disk, probed, free) = (self.clone(), self.clone(), Arc::clone(&self.free_bytes));
         let (file, clock) = (self.clone(), self.clone());
+        let (read, written) = (self.clone(), self.clone());
         let open = move |is_checked| {
             let repaired = Arc::clone(&disk.was_repaired);
             let opened = Database::builder()
@@ -48,12 +58,17 @@ impl Disk {
         };
         let medium = Medium {
             open: Box::new(open),
+            read_wal: Box::new(move || Ok(read.written.lock().unwrap()[WAL].clone())),
+            write_wal: Box::new(move |offset, bytes| {
+                written.write_to(WAL, offset, bytes)?;
+                written.flush(WAL)
+            }),
             probe: Box::new(move || probed.fail()),
             free_bytes: Box::new(move || Some(free.load(Ordering::SeqCst))),
             free_bytes_min,
             file: Box::new(move || {
                 let (mut header, written) = ([0; HEADER_BYTES], file.written.lock().unwrap());
-                header.copy_from_slice(&written[..HEADER_BYTES]);
+                header.copy_from_slice(&written[TABLES][..HEADER_BYTES]);
                 Ok(FileState { header, is_in_place: true })
             }),
             now_ms: Box::new(move || match clock.clock_ms.load(Ordering::SeqCst) {
@@ -62,7 +77,7 @@ impl Disk {
             }),
             place: None,
         };
-        Store::start(medium).unwrap()
+        Store::start(medium)
     }
 
     pub(super) fn was_repaired(&self) -> bool {
@@ -95,7 +110,7 @@ impl Disk {
         Ok(())
     }
 
-    fn holding(bytes: Vec<u8>) -> Self {
+    fn holding(bytes: Files) -> Self {
         let disk = Self::default();
         disk.written.lock().unwrap().clone_from(&bytes);
         *disk.flushed.lock().unwrap() = bytes;
@@ -116,17 +131,37 @@ impl Disk {
         std::mem::take(&mut *self.cuts.lock().unwrap()).into_iter().map(Self::holding).collect()
     }
 
+    fn write_to(&self, file: usize, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
+        self.fail()?;
+        let (file, start) = (&mut self.written.lock().unwrap()[file], offset as usize);
+        file.resize(file.len().max(start + data.len()), 0);
+        file[start..start + data.len()].copy_from_slice(data);
+        Ok(())
+    }
+
+    fn flush(&self, file: usize) -> Result<(), std::io::Error> {
+        self.fail()?;
+        let (written, mut flushed) = (self.written.lock().unwrap(), self.flushed.lock().unwrap());
+        if self.keeps_cuts.load(Ordering::SeqCst) {
+            self.keep_cuts(&written, &flushed);
+        }
+        flushed[file].clone_from(&written[file]);
+        Ok(())
+    }
+
     /// Any sector that was written since the last flush is on disk, or is not.
-    fn keep_cuts(&self, written: &[u8], flushed: &[u8]) {
+    fn keep_cuts(&self, written: &Files, flushed: &Files) {
         for _ in 0..CUTS_PER_FLUSH {
-            let mut image = flushed.to_vec();
-            image.resize(written.len(), 0);
-            for (new, old) in written.chunks(SECTOR).zip(image.chunks_mut(SECTOR)) {
-                if new != old && self.flip() {
-                    old.copy_from_slice(new);
+            let mut images = flushed.clone();
+            for (written, image) in written.iter().zip(&mut images) {
+                image.resize(written.len(), 0);
+                for (new, old) in written.chunks(SECTOR).zip(image.chunks_mut(SECTOR)) {
+                    if new != old && self.flip() {
+                        old.copy_from_slice(new);
+                    }
                 }
             }
-            self.cuts.lock().unwrap().push(image);
+            self.cuts.lock().unwrap().push(images);
         }
     }
 
@@ -141,35 +176,26 @@ impl Disk {
 
 impl StorageBackend for Disk {
     fn len(&self) -> Result<u64, std::io::Error> {
-        Ok(self.written.lock().unwrap().len() as u64)
+        Ok(self.written.lock().unwrap()[TABLES].len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), std::io::Error> {
         let start = offset as usize;
-        out.copy_from_slice(&self.written.lock().unwrap()[start..start + out.len()]);
+        out.copy_from_slice(&self.written.lock().unwrap()[TABLES][start..start + out.len()]);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> Result<(), std::io::Error> {
         self.fail()?;
-        self.written.lock().unwrap().resize(len as usize, 0);
+        self.written.lock().unwrap()[TABLES].resize(len as usize, 0);
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), std::io::Error> {
-        self.fail()?;
-        let (written, mut flushed) = (self.written.lock().unwrap(), self.flushed.lock().unwrap());
-        if self.keeps_cuts.load(Ordering::SeqCst) {
-            self.keep_cuts(&written, &flushed);
-        }
-        flushed.clone_from(&written);
-        Ok(())
+        self.flush(TABLES)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), std::io::Error> {
-        self.fail()?;
-        let start = offset as usize;
-        self.written.lock().unwrap()[start..start + data.len()].copy_from_slice(data);
-        Ok(())
+        self.write_to(TABLES, offset, data)
     }
 }

@@ -29,7 +29,7 @@ fn all() -> LogRange {
 }
 
 pub(super) async fn append(store: &Store, sealed: &SealedEnvelope) -> Appended {
-    let (head, entry) = (EnvelopeHead::of(sealed).unwrap(), entry_of(&sealed.json).unwrap());
+    let (head, entry) = (sealed.head, entry_of(&sealed.to_value()).unwrap());
     store.append_envelope(head, entry, sealed.to_bytes(), None).await.unwrap()
 }
 
@@ -45,7 +45,7 @@ async fn the_log_is_listed_newest_first_in_pages() {
     for (id, at_ms) in [(3, 10), (1, 20), (2, 20), (5, 0), (4, 30)] {
         let sealed = sealed(id, at_ms);
         append(&store, &sealed).await;
-        made.push(EnvelopeHead::of(&sealed).unwrap());
+        made.push(sealed.head);
     }
     made.sort_by_key(|head| std::cmp::Reverse((head.at_ms, head.id)));
     assert_eq!(store.page(&all()), Ok(made.clone()));
@@ -103,7 +103,7 @@ async fn a_store_of_the_first_format_is_brought_up_to_date() {
         for (id, json) in &before {
             assert_eq!(store.find_envelope(*id), Ok(Some(json.clone())));
             let sealed = SealedEnvelope::from_trusted_bytes(json).unwrap();
-            assert_eq!(store.find_head(*id), Ok(Some(EnvelopeHead::of(&sealed).unwrap())));
+            assert_eq!(store.find_head(*id), Ok(Some(sealed.head)));
         }
         assert_eq!(store.page(&all()).unwrap().len(), 3);
         assert_eq!(store.load_replay(9).unwrap().nonces.len(), 1);
@@ -122,7 +122,7 @@ async fn an_upgrade_that_was_cut_off_goes_on() {
         let mut table = write.open_table(FIRST).unwrap();
         for id in 0..300 {
             let sealed = sealed(id, i64::from(id % 7));
-            table.insert(&sealed.id.0, sealed.to_bytes().as_slice()).unwrap();
+            table.insert(&sealed.head.id.0, sealed.to_bytes().as_slice()).unwrap();
         }
     }
     write.commit().unwrap();
@@ -135,7 +135,7 @@ async fn an_upgrade_that_was_cut_off_goes_on() {
         assert_eq!(store.page(&all()).unwrap().len(), 300);
         for id in [0, 150, 299] {
             let sealed = sealed(id, i64::from(id % 7));
-            assert_eq!(store.find_envelope(sealed.id), Ok(Some(sealed.to_bytes())));
+            assert_eq!(store.find_envelope(sealed.head.id), Ok(Some(sealed.to_bytes())));
         }
     }
 }
@@ -159,11 +159,11 @@ async fn a_store_of_a_later_version_is_left_alone() {
     let db = Database::create(dir.path().join(FILE)).unwrap();
     let write = db.begin_write().unwrap();
     let about: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
-    write.open_table(about).unwrap().insert("format", "4").unwrap();
+    write.open_table(about).unwrap().insert("format", "5").unwrap();
     write.commit().unwrap();
     drop(db);
     let error = Store::open(dir.path(), 0).unwrap_err().to_string();
-    assert!(error.contains("a later version of the node wrote it (format 4"), "{error}");
+    assert!(error.contains("a later version of the node wrote it (format 5"), "{error}");
 }
 
 #[tokio::test]
@@ -173,13 +173,14 @@ async fn what_is_too_old_or_too_much_leaves_its_head() {
     for id in 0..200 {
         append(&store, &sealed(id, i64::from(id))).await;
     }
-    let kept = |id| store.find_envelope(sealed(id, i64::from(id)).id).unwrap().is_some();
+    store.flush().await.unwrap();
+    let kept = |id| store.find_envelope(sealed(id, i64::from(id)).head.id).unwrap().is_some();
     let kept: Vec<bool> = (0..200).map(kept).collect();
     let first = kept.iter().position(|is_kept| *is_kept).unwrap();
     assert!(first > 100 && kept[first..].iter().all(|is_kept| *is_kept), "{first}");
     // It is still said who made it, when, of what; and its id is not given away.
     let oldest = sealed(0, 0);
-    assert_eq!(store.find_head(oldest.id), Ok(Some(EnvelopeHead::of(&oldest).unwrap())));
+    assert_eq!(store.find_head(oldest.head.id), Ok(Some(oldest.head)));
     assert_eq!(store.page(&all()).unwrap().len(), 200);
     assert_eq!(append(&store, &oldest).await, Appended::Existing(None));
 }
@@ -209,7 +210,7 @@ async fn a_wrong_clock_neither_empties_the_log_nor_keeps_it() {
     let store = open(right + 365 * DAY_MS);
     append(&store, &sealed(4, 0)).await;
     for kept in [&first, &wrong, &last] {
-        assert!(store.find_envelope(kept.id).unwrap().is_some());
+        assert!(store.find_envelope(kept.head.id).unwrap().is_some());
     }
     drop(store);
     // Time goes by, and each of them becomes too old, also the one that was made in the future.
@@ -218,9 +219,9 @@ async fn a_wrong_clock_neither_empties_the_log_nor_keeps_it() {
     }
     let store = open(right + 40 * DAY_MS);
     for forgotten in [&first, &wrong, &last] {
-        assert_eq!(store.find_envelope(forgotten.id), Ok(None));
+        assert_eq!(store.find_envelope(forgotten.head.id), Ok(None));
     }
-    assert!(store.find_envelope(sealed(45, 0).id).unwrap().is_some());
+    assert!(store.find_envelope(sealed(45, 0).head.id).unwrap().is_some());
 }
 
 #[tokio::test]
@@ -247,7 +248,7 @@ async fn near_a_full_disk_envelopes_are_refused_and_nonces_are_still_written() {
     assert_eq!(append(&store, &sealed(1, 0)).await, Appended::New);
     disk.set_free(999);
     let refused = sealed(2, 0);
-    let head = EnvelopeHead::of(&refused).unwrap();
+    let head = refused.head;
     let full = store.append_envelope(head, [6; 32], refused.to_bytes(), None).await;
     assert_eq!(full, Err(StoreError::DiskFull { free: 999, free_min: 1000 }));
     assert_eq!(store.record_nonce(nonce(1), [7; 32], 1000, 0).await, Ok(NonceRecorded::New));
@@ -293,20 +294,20 @@ proptest! {
                     Step::Append(id, at_ms) => {
                         let sealed = sealed(id, at_ms);
                         let appended = append(&store, &sealed).await;
-                        match logged.get(&sealed.id) {
+                        match logged.get(&sealed.head.id) {
                             Some(first) => {
                                 assert_eq!(appended, Appended::Existing(Some(first.to_bytes())));
                             }
                             None => {
                                 assert_eq!(appended, Appended::New);
-                                logged.insert(sealed.id, sealed);
+                                logged.insert(sealed.head.id, sealed);
                             }
                         }
                     }
                     Step::AppendOther(id) => {
                         let first = sealed(id, 0);
-                        let other = seal(EnvelopeDraft { id: first.id, ..envelope(json!("other")) });
-                        if logged.contains_key(&first.id) {
+                        let other = seal(EnvelopeDraft { id: first.head.id, ..envelope(json!("other")) });
+                        if logged.contains_key(&first.head.id) {
                             assert!(matches!(append(&store, &other).await, Appended::Existing(_)));
                         }
                     }
@@ -321,7 +322,7 @@ proptest! {
                 }
                 for (id, sealed) in &logged {
                     assert_eq!(store.find_envelope(*id), Ok(Some(sealed.to_bytes())));
-                    assert_eq!(store.find_head(*id), Ok(Some(EnvelopeHead::of(sealed).unwrap())));
+                    assert_eq!(store.find_head(*id), Ok(Some(sealed.head)));
                 }
                 assert_eq!(store.page(&all()).unwrap().len(), logged.len());
             }

@@ -13,8 +13,8 @@ use crate::domain::tlog::{
 };
 
 fn is_proven(store: &Store, sealed: &SealedEnvelope) -> bool {
-    let Some((index, hashes, now)) = store.prove(sealed.id).unwrap() else { return false };
-    let leaf = leaf_hash(&entry_of(&sealed.json).unwrap());
+    let Some((index, hashes, now)) = store.prove(sealed.head.id).unwrap() else { return false };
+    let leaf = leaf_hash(&entry_of(&sealed.to_value()).unwrap());
     is_included(leaf, index, now.size, &now.root, &hashes)
 }
 
@@ -44,7 +44,7 @@ async fn every_envelope_is_proven_by_the_next_checkpoint_also_when_it_is_removed
         }
     }
     let first = sealed(0, 0);
-    assert_eq!(store.find_envelope(first.id), Ok(None), "it is removed");
+    assert_eq!(store.find_envelope(first.head.id), Ok(None), "it is removed");
     assert!(is_proven(&store, &first));
     assert!(!is_proven(&store, &sealed(600, 0)), "it was never made");
 }
@@ -67,7 +67,7 @@ async fn what_was_signed_holds_after_a_crash_at_any_moment() {
             let after = cut.open();
             assert!(continues(&after, &signed), "{id}");
             assert_eq!(after.checkpoint().unwrap().log, signed.log);
-            let is_there = after.find_envelope(sealed(id, 0).id).unwrap().is_some();
+            let is_there = after.find_envelope(sealed(id, 0).head.id).unwrap().is_some();
             assert_eq!(is_there, is_proven(&after, &sealed(id, 0)), "both or neither");
             append(&after, &sealed(999, 0)).await;
             assert!(continues(&after, &signed) && is_proven(&after, &sealed(999, 0)), "{id}");
