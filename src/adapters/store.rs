@@ -53,7 +53,7 @@ mod writer;
 
 use about::Place;
 pub use chain::KeptChain;
-pub use copy::snapshot;
+pub use copy::{repair, snapshot};
 pub use patterns::{LoadedPatterns, Mended, PatternBatch, Written};
 pub use proposals::ProposalKept;
 pub use rows::{RowBatch, RowTable};
@@ -409,7 +409,7 @@ impl Store {
         self.submit(Op::ForgetUntil(until_ms)).await.map(|_| ())
     }
 
-    /// Answers when everything submitted before is on disk, and in the tables.
+    /// Answers when everything submitted before is on disk.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].

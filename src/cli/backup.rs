@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::adapters::keystore::Keystore;
 use crate::adapters::lock::{DirLock, LockError};
-use crate::adapters::store::{Store, snapshot};
+use crate::adapters::store::{Store, repair, snapshot};
 use crate::cli::client::{CliError, NodeTarget};
 use crate::cli::commands::Say;
 use crate::cli::{passphrase, show};
@@ -101,8 +101,7 @@ pub(super) fn backup(
 
 fn copy_all(args: &BackupArgs, data_dir: &Path, is_alone: bool) -> Result<(), CliError> {
     if is_alone {
-        // Puts right what a crash left.
-        Store::open(data_dir, 0)?.close();
+        repair(data_dir)?;
     }
     if !args.without_keys {
         let file = args.passphrase_file.as_deref();

@@ -92,6 +92,11 @@ pub(super) struct About {
 }
 
 impl About {
+    /// Whether its tables are those of today.
+    pub(super) fn has_present_tables(&self) -> bool {
+        matches!(self.format, Some(3 | FORMAT_NOW))
+    }
+
     pub(super) fn read(db: &Database) -> Result<Self, redb::Error> {
         let read = db.begin_read()?;
         let Some(table) = unless_absent(read.open_table(ABOUT))? else {

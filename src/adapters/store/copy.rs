@@ -2,13 +2,14 @@
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
+use std::panic::catch_unwind;
 use std::path::Path;
 
 use redb::backends::FileBackend;
 use redb::{ConcurrencyMode, Database, Key, ReadTransaction, ReadableDatabase, ReadableTable};
 use redb::{TableDefinition, TableHandle, Value, WriteTransaction};
 
-use super::{CACHE_BYTES, FILE, StoreError, unless_absent, wal};
+use super::{CACHE_BYTES, FILE, Medium, Store, StoreError, unless_absent, wal};
 use super::{about, log, patterns, preferences, proposals, replay, reputations, rows, tree};
 
 /// Tables that no copy has: one of earlier versions that nobody reads, and the membership in a federation, with
@@ -39,9 +40,27 @@ impl TableCopier<'_> {
     }
 }
 
+/// Puts right what a crash left in the store in `data_dir`, on which no node runs, so that [`snapshot`] can read it.
+/// Where it can it does no more: the disk may be full, and an earlier version may be started on it again.
+///
+/// # Errors
+/// As [`Store::open`].
+pub fn repair(data_dir: &Path) -> Result<(), StoreError> {
+    let open = || {
+        let db = (Medium::of(data_dir, 0).ok()?.open)(false).ok()?;
+        about::About::read(&db).ok().filter(about::About::has_present_tables)
+    };
+    // The library panics at some pages that it cannot read.
+    match catch_unwind(open) {
+        Ok(Some(_)) => Ok(()),
+        // Brings it up to date, or says what is wrong.
+        _ => Store::open(data_dir, 0).map(drop),
+    }
+}
+
 /// Writes a copy of the store in `data_dir`, as it is at this moment, to the new directory `to`. The node
 /// may run and goes on writing. Without one the store must have been closed in order:
-/// [`Store::open`](super::Store::open) sees to that.
+/// [`repair`] sees to that.
 ///
 /// # Errors
 /// [`StoreError::Open`] with the file that could not be read or written.

@@ -170,8 +170,9 @@ impl Writer {
         let envelopes = writer.shared.unapplied().len();
         if envelopes > 0 {
             info!(envelopes, "the store takes up what the last run left in {}", wal::FILE);
+            // Nothing is written over them.
+            writer.wal_bytes = wal::BYTES_MAX;
         }
-        // On a full disk the store then begins read-only.
         writer.apply_wal();
         writer.read_clock();
         writer.show();
@@ -208,6 +209,12 @@ impl Writer {
         if let Some(refused) = &self.broken {
             return batch.into_iter().for_each(|job| job.answer(Err(refused.clone())));
         }
+        let is_apply = |job: &WriteJob| matches!(job.op, Op::Apply(_));
+        if batch.iter().any(is_apply)
+            && let Err(full) = self.check_room()
+        {
+            batch.extract_if(.., |job| is_apply(job)).for_each(|job| job.answer(Err(full.clone())));
+        }
         if bytes > 0 {
             let refusal = self.show();
             if let Some(full) = refusal {
@@ -219,10 +226,10 @@ impl Writer {
                 let (refused, rest): (Vec<_>, _) = batch.into_iter().partition(is_growth);
                 refused.into_iter().for_each(|job| job.answer(Err(full.clone())));
                 batch = rest;
-                if batch.is_empty() {
-                    return;
-                }
             }
+        }
+        if batch.is_empty() {
+            return;
         }
         if self.write_ahead(&batch).is_some() {
             let new = || Ok(WriteOutcome::Appended(Appended::New));
@@ -249,10 +256,10 @@ impl Writer {
         });
         let appends = appends.collect::<Option<Vec<_>>>()?;
         let mut ids: Vec<_> = self.shared.unapplied().iter().map(|it| it.head.id).collect();
-        let waiting = ids.len();
+        let next = self.shared.unapplied().last().map(|it| it.number + 1);
         // As if nothing could be compressed, so that nothing is compressed twice.
         let bytes_max = self.wal_bytes + appends.iter().map(|it| it.2.len()).sum::<usize>();
-        if waiting + batch.len() > wal::RECORDS_MAX || bytes_max > wal::BYTES_MAX {
+        if ids.len() + batch.len() > wal::RECORDS_MAX || bytes_max > wal::BYTES_MAX {
             return None;
         }
         self.check_file().ok()?;
@@ -263,7 +270,7 @@ impl Writer {
                 }
                 ids.push(head.id);
             }
-            Ok(Some((about::log(read)?, log::size(read)? + waiting as u64)))
+            Ok(Some((about::log(read)?, next.map_or_else(|| log::size(read), Ok)?)))
         };
         // The library panics at some pages that it cannot read.
         let (name, first) =
@@ -288,9 +295,16 @@ impl Writer {
 
     /// Moves what the write-ahead log has into the tables. If that fails, it stays there, and the failure is known.
     fn apply_wal(&mut self) {
-        if self.broken.is_none() && !self.shared.unapplied().is_empty() {
+        if self.broken.is_none() && !self.shared.unapplied().is_empty() && self.check_room().is_ok()
+        {
             let _ = self.write([&Op::Flush].into_iter());
         }
+    }
+
+    /// Whether there is room to apply the write-ahead log. The floor keeps room for that; on a disk that is really full
+    /// it is not tried, because the library reads nothing more after a write that failed.
+    fn check_room(&self) -> Result<(), StoreError> {
+        self.medium.check_floor().or_else(|full| (self.medium.probe)().map_err(|_| full))
     }
 
     /// Looks at the disk, and does what is due without being asked.
@@ -362,7 +376,7 @@ impl Writer {
 
     fn write<'a>(
         &mut self,
-        ops: impl Iterator<Item = &'a Op>,
+        ops: impl Iterator<Item = &'a Op> + Clone,
     ) -> Result<Vec<WriteOutcome>, StoreError> {
         let written = self.check_file().and_then(|()| {
             let written = self.commit(ops).map_err(StoreError::ReadOnly);
@@ -384,16 +398,25 @@ impl Writer {
 
     fn commit<'a>(
         &mut self,
-        ops: impl Iterator<Item = &'a Op>,
+        ops: impl Iterator<Item = &'a Op> + Clone,
     ) -> Result<Vec<WriteOutcome>, String> {
         let now_ms = self.read_clock();
         let db = self.shared.db.read().unwrap_or_else(PoisonError::into_inner);
         let retention = self.shared.retention.get();
         let db = db.as_ref().ok_or("its file could not be opened again")?;
-        let write = || write(db, &self.shared.unapplied(), ops, retention.copied(), now_ms);
+        let applies = self.shared.unapplied().is_empty()
+            || ops.clone().any(|op| matches!(op, Op::Append { .. } | Op::Apply(_)))
+            || self.check_room().is_ok();
+        let write = || {
+            let unapplied = self.shared.unapplied();
+            write(db, if applies { &unapplied } else { &[] }, ops, retention.copied(), now_ms)
+        };
         // The library panics at some pages that it cannot read.
         let written = catch_unwind(AssertUnwindSafe(write)).map_err(|_| about::DAMAGED)?;
         let outcomes = written.map_err(|error| error.to_string())?;
+        if !applies {
+            return Ok(outcomes);
+        }
         self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).clear();
         self.wal_bytes = 0;
         self.is_wal_doubtful =

@@ -26,6 +26,7 @@ pub(super) struct Disk {
     /// Operations until the first that fails; negative when none does.
     works_for: Arc<AtomicI64>,
     is_limited: Arc<AtomicBool>,
+    is_full: Arc<AtomicBool>,
     keeps_cuts: Arc<AtomicBool>,
     cuts: Arc<Mutex<Vec<Files>>>,
     chance: Arc<AtomicU64>,
@@ -63,7 +64,10 @@ impl Disk {
                 written.write_to(WAL, offset, bytes)?;
                 written.flush(WAL)
             }),
-            probe: Box::new(move || probed.fail()),
+            probe: Box::new(move || match probed.is_full.load(Ordering::SeqCst) {
+                true => Err(std::io::ErrorKind::StorageFull.into()),
+                false => probed.fail(),
+            }),
             free_bytes: Box::new(move || Some(free.load(Ordering::SeqCst))),
             free_bytes_min,
             file: Box::new(move || {
@@ -86,6 +90,12 @@ impl Disk {
 
     pub(super) fn set_free(&self, bytes: u64) {
         self.free_bytes.store(bytes, Ordering::SeqCst);
+    }
+
+    /// A full disk takes no new file, and still writes over what is there.
+    pub(super) fn set_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::SeqCst);
+        self.set_free(if is_full { 0 } else { u64::MAX });
     }
 
     pub(super) fn set_clock(&self, clock_ms: i64) {

@@ -175,6 +175,45 @@ async fn a_store_whose_records_cannot_be_applied_opens_for_reading() {
 }
 
 #[tokio::test]
+async fn on_a_full_disk_the_records_stay_and_are_read() {
+    let disk = Disk::default();
+    disk.set_free(1000);
+    let store = disk.open_with_floor(1000);
+    append(&store, 0).await.unwrap();
+    disk.set_full(true);
+    let is_waiting = !store.shared.unapplied().is_empty();
+    drop(store);
+    let store = disk.open_with_floor(1000);
+    store.flush().await.unwrap();
+    // Unless a quiet second came before the disk was full.
+    assert_eq!(matches!(store.checkpoint(), Err(StoreError::DiskFull { .. })), is_waiting);
+    assert_eq!((store.find_envelope(id(0)), paid(&store)), (Ok(Some(json(0))), 1));
+    disk.set_full(false);
+    append(&store, 1).await.unwrap();
+    assert_has(&disk.after_power_cut().open(), 2);
+}
+
+#[test]
+fn a_backup_leaves_a_store_to_the_version_before() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    drop(Store::open(dir.path(), 0).unwrap());
+    let replace_format = |dir: &Path| {
+        let db = Database::open(dir.join(FILE)).unwrap();
+        let write = db.begin_write().unwrap();
+        let mut about =
+            write.open_table(redb::TableDefinition::<&str, &str>::new("about")).unwrap();
+        let before = about.insert("format", "3").unwrap().unwrap().value().to_owned();
+        drop(about);
+        write.commit().unwrap();
+        before
+    };
+    replace_format(dir.path());
+    repair(dir.path()).unwrap();
+    snapshot(dir.path(), copy.path()).unwrap();
+    assert_eq!([dir.path(), copy.path()].map(replace_format), ["3", "3"]);
+}
+
+#[tokio::test]
 async fn an_envelope_that_was_refused_does_not_come_back() {
     let disk = Disk::default();
     let store = disk.open();
