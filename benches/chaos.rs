@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::actor::{Actor, Failure, MessageContext};
-use bizra_omega::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::event::Events;
 use bizra_omega::messages::supervisor::{Fault, SupervisorMsg};

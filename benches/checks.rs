@@ -8,16 +8,16 @@
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use bizra_omega::adapters::edge::built_in::BuiltInEngine;
-use bizra_omega::adapters::edge::llama_server::{LlamaServer, LlamaServerSettings, on_path};
-use bizra_omega::adapters::edge::model::ModelSource;
-use bizra_omega::adapters::upstream::AnswerPart;
-use bizra_omega::config::Speculation;
-use bizra_omega::domain::inference::conversation::{ChatTurn, Role};
-use bizra_omega::domain::inference::fit::{AnswerFit, ClaimedAnswer, GAP_MAX, MEAN_GAP_MAX};
-use bizra_omega::domain::inference::logprobs::TokenLogprobs;
-use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::{FinishReason, InferenceRequest};
+use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings, on_path};
+use bizra_config::Speculation;
+use bizra_domain::inference::answer::AnswerPart;
+use bizra_domain::inference::conversation::{ChatTurn, Role};
+use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer, GAP_MAX, MEAN_GAP_MAX};
+use bizra_domain::inference::logprobs::TokenLogprobs;
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_domain::inference::{FinishReason, InferenceRequest};
+use bizra_engine::model::ModelSource;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 

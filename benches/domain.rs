@@ -7,7 +7,7 @@
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
-use bizra_omega::config::Config;
+use bizra_config::Config;
 use bizra_omega::node;
 use cpu_time::ProcessTime;
 use tokio::runtime::Runtime;

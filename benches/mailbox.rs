@@ -5,8 +5,8 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::actor::{Actor, Failure, MessageContext};
-use bizra_omega::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::messages::addr::{ActorMessage, Addr, Deadline, Reply};
 use bizra_omega::messages::event::Events;
 use bizra_omega::messages::supervisor::Fault;

@@ -8,12 +8,12 @@ use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use bizra_omega::config::Config;
-use bizra_omega::domain::envelope::EnvelopeId;
+use bizra_config::Config;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{ActorChange, Event, SubscriptionItem, Topic, TopicEvent};
 use bizra_omega::messages::supervisor::{ActorInfo, Fault};
 use bizra_omega::node::{self, Node};
+use bizra_proof::envelope::EnvelopeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;

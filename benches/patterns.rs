@@ -11,24 +11,23 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_domain::embedding::EmbedderId;
+use bizra_domain::embedding::ngram::NgramEmbedder;
+use bizra_domain::pattern::view::{Filter, Near, Query};
+use bizra_domain::pattern::{
+    BATCH_MAX, Lesson, PatternBounds, PatternId, PatternSource, PatternTags, Position,
+};
+use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::actors::pattern_memory::{
     self, PatternMemoryActor, PatternService, PatternServiceParts,
 };
-use bizra_omega::adapters::process;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::clock;
-use bizra_omega::domain::embedding::EmbedderId;
-use bizra_omega::domain::embedding::ngram::NgramEmbedder;
-use bizra_omega::domain::pattern::view::{Filter, Near, Query};
-use bizra_omega::domain::pattern::{
-    BATCH_MAX, Lesson, PatternBounds, PatternId, PatternSource, PatternTags, Position,
-};
-use bizra_omega::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::event::Events;
 use bizra_omega::messages::pattern_memory::{PatternMemoryMsg, Recalled};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, Root, SupervisorSettings, Watch};
+use bizra_os::{clock, process};
+use bizra_store::Store;
 use tokio::runtime::Runtime;
 
 const DIMENSION: usize = 384;

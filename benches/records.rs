@@ -8,22 +8,23 @@ use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::routing::{get, post};
+use bizra_config::Config;
+use bizra_domain::inference::admission::{Admission, AdmissionRules};
+use bizra_domain::inference::fairness::FairShares;
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_domain::inference::route::{BackendLoad, Offer, RouteStep};
+use bizra_domain::inference::{Tier, route};
+use bizra_domain::ledger::{Demand, KeyTerms, LOCAL, Usage};
+use bizra_domain::rate::ClientAddr;
 use bizra_omega::actors::hunter;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::config::Config;
-use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId};
-use bizra_omega::domain::inference::Tier;
-use bizra_omega::domain::inference::admission::{Admission, AdmissionRules};
-use bizra_omega::domain::inference::fairness::FairShares;
-use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::route::{self, BackendLoad, Offer, RouteStep};
-use bizra_omega::domain::ledger::{Demand, KeyTerms, LOCAL, Usage};
-use bizra_omega::domain::rate::ClientAddr;
-use bizra_omega::domain::tlog::Tree;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{ConsensusEvent, Event, Events, InferenceEvent};
 use bizra_omega::messages::handles::Handles;
-use bizra_omega::{clock, node};
+use bizra_omega::node;
+use bizra_os::clock;
+use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId};
+use bizra_proof::tlog::Tree;
+use bizra_store::Store;
 use futures_util::future::join_all;
 use redb::{Database, TableDefinition};
 
@@ -45,7 +46,7 @@ fn microseconds(work: impl FnOnce()) -> f64 {
     began.elapsed().as_secs_f64() * 1e6
 }
 
-fn request(words: usize) -> bizra_omega::domain::inference::InferenceRequest {
+fn request(words: usize) -> bizra_domain::inference::InferenceRequest {
     let raw = RawRequest {
         prompt: "Say hello. ".repeat(1 + words),
         model: Some("m".into()),

@@ -7,8 +7,8 @@
 use std::error::Error;
 use std::io::{Read, Write, stdin, stdout};
 
-use bizra_omega::clock;
-use bizra_omega::domain::envelope::{ENVELOPE_BYTES_MAX, Options, verify};
+use bizra_omega::proof::envelope::{ENVELOPE_BYTES_MAX, Options, verify};
+use bizra_os::clock;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut envelope = Vec::new();

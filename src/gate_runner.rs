@@ -10,15 +10,15 @@ use std::thread::available_parallelism;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
+use bizra_gates::constitution::{Constitution, ConstitutionError};
+use bizra_gates::gate::{GateInput, GateVerdict, Receipt, Surroundings, run, run_timed};
+use bizra_gates::profile::{Gate, GateProfile};
+use bizra_proof::reject::RejectCode;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tracing::error;
 
 use crate::actor::in_order;
-use crate::domain::constitution::{Constitution, ConstitutionError};
-use crate::domain::gate::{GateInput, GateVerdict, Receipt, Surroundings, run, run_timed};
-use crate::domain::profile::{Gate, GateProfile};
-use crate::domain::reject::RejectCode;
 use crate::messages::addr::Deadline;
 use crate::messages::gate_chain::BATCH_MAX;
 use crate::metrics::{GateMeter, Metrics};
@@ -270,10 +270,10 @@ impl DeadlineClock {
 mod tests {
     use std::time::Duration;
 
+    use bizra_gates::score::Score;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::domain::score::Score;
 
     fn judge_of(metrics: &Metrics) -> Judge {
         let runner = GateRunner::new(Constitution::default(), metrics);

@@ -4,8 +4,12 @@
 //! may be said to whom is in [`messages`]; [`actors`] are thin shells between the two.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
-/// The rules: a crate of its own, so that a change elsewhere does not compile them again.
+// An embedding program needs these types to call a node, and should not need more dependencies for them.
+pub use bizra_config as config;
 pub use bizra_domain as domain;
+pub use bizra_engine::program as engine_program;
+pub use bizra_gates as gates;
+pub use bizra_proof as proof;
 
 /// What may be said, and to whom.
 pub mod messages {
@@ -51,61 +55,15 @@ pub mod actors {
     pub mod preferences;
 }
 
-/// The outside world behind small functions.
+/// Small I/O clients that a single actor uses. The large ones are crates.
 pub mod adapters {
-    pub mod audit;
     pub mod constitution_file;
-    /// Language models of this machine.
-    pub mod edge {
-        pub mod built_in;
-        pub mod catalogue;
-        pub mod chat_template;
-        pub mod check;
-        mod constraint;
-        pub mod demo;
-        pub mod encoding;
-        pub mod engine;
-        pub mod engine_program;
-        pub mod generate;
-        pub mod gguf;
-        mod gguf_reader;
-        mod jinja;
-        mod layout;
-        pub mod llama_server;
-        pub mod merge;
-        pub mod metadata;
-        pub mod model;
-        pub mod network;
-        pub mod pretokenizer;
-        pub mod process;
-        mod projection;
-        pub mod sampler;
-        pub mod session;
-        pub mod spelling;
-        pub mod threads;
-        pub mod vocabulary;
-        pub mod weights;
-    }
-    mod decision;
-    pub mod embedding;
-    pub mod keystore;
-    pub mod lock;
     pub mod mcp;
-    pub mod model_server;
-    pub mod models;
-    pub mod ollama;
-    pub mod openai;
     #[cfg(feature = "otlp")]
     pub mod otlp;
-    pub mod p2p;
-    pub mod process;
-    pub mod store;
     pub mod texts;
-    pub mod upstream;
     pub mod webhook;
 }
-
-pub use adapters::edge::engine_program;
 
 /// Requests and responses.
 pub mod http {
@@ -162,62 +120,10 @@ pub mod http {
     mod ws;
 }
 
-/// Commands of the `bizra` program.
-pub mod cli {
-    mod agent;
-    pub mod args;
-    mod audit;
-    mod backup;
-    pub mod bizra;
-    mod chain;
-    pub mod chaos;
-    pub mod client;
-    pub mod commands;
-    mod compare;
-    pub mod constitution;
-    mod doctor;
-    mod engine;
-    pub mod envelope;
-    pub mod error;
-    mod federation;
-    pub mod fetch;
-    mod findings;
-    mod generate;
-    pub mod identity;
-    mod launch;
-    mod ledger;
-    mod manual;
-    mod models;
-    pub mod passphrase;
-    mod patterns;
-    mod preferences;
-    mod printable;
-    mod replay;
-    pub mod report;
-    mod run;
-    pub mod show;
-    pub mod target;
-    mod tlog;
-    mod token;
-    mod top;
-    mod trust;
-}
-
 pub mod actor;
-pub mod address_file;
-pub mod clock;
-pub mod config;
-#[cfg(test)]
-mod fixtures;
 pub mod gate_runner;
 pub mod logging;
-pub mod machine;
 pub mod metrics;
 pub mod node;
-pub mod open_files;
-pub mod passphrase_file;
-pub mod private_file;
-pub(crate) mod program;
 pub mod supervisor;
-pub mod token_file;
 pub mod trace;

@@ -7,13 +7,12 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use bizra_config::{LogConfig, LogFormat, TelemetryConfig};
 use tracing::error;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer};
-
-use crate::config::{LogConfig, LogFormat, TelemetryConfig};
 
 /// Longest wait at the end of the program for the last spans, and then for the last lines. With the
 /// grace of the node it stays below the 30 s that service managers wait.

@@ -6,16 +6,15 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bizra_omega::adapters::edge::threads;
-use bizra_omega::cli::args::{NodeArgs, environment};
-use bizra_omega::cli::fetch::find_model_of_node;
-use bizra_omega::cli::passphrase;
-use bizra_omega::config::{Config, ValueSources};
-use bizra_omega::domain::passphrase::Passphrase;
-use bizra_omega::engine_program;
+use bizra_config::{Config, ValueSources};
+use bizra_domain::passphrase::Passphrase;
+use bizra_engine::threads;
 use bizra_omega::logging;
 use bizra_omega::node::{self, StartError};
-use bizra_omega::open_files;
+use bizra_os::open_files;
+use bizra_terminal::args::{NodeArgs, environment};
+use bizra_terminal::fetch::find_model_of_node;
+use bizra_terminal::passphrase;
 use clap::Parser;
 use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -32,7 +31,7 @@ const USAGE: u8 = 2;
 const TICK_MIN: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
-    if let Some(code) = engine_program::run_if_asked(std::env::args_os()) {
+    if let Some(code) = bizra_engine::program::run_if_asked(std::env::args_os()) {
         return ExitCode::from(code);
     }
     let code = start();

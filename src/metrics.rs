@@ -34,7 +34,7 @@ pub use ledger::LedgerMeter;
 pub use models::PullMeter;
 pub use patterns::PatternMeter;
 pub use preferences::{EffectLabel, PreferenceMeter};
-pub use process::{ProcessFigures, StoreFigures};
+pub use process::StoreFigures;
 pub use proofs::{AuditMeter, CheckLabel, EnvelopeMeter, NotMadeLabel, RecordLabel, RefusalLabels};
 pub use routing::RoutingMeter;
 pub use sockets::{ClosedLabel, DirectionLabel};

@@ -7,7 +7,27 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_config::{Config, InferenceConfig};
+use bizra_domain::embedding::Embed;
+use bizra_domain::federation::ProposalBounds;
+use bizra_domain::inference::Tier;
+use bizra_domain::passphrase::Passphrase;
+use bizra_gates::constitution::Constitution;
+use bizra_os::machine::free_bytes;
+use bizra_os::{clock, process};
+use bizra_p2p::link::PeerPlace;
+use bizra_p2p::membership::Membership;
+use bizra_proof::envelope::ClockFault;
+use bizra_proof::replay::ReplayLimits;
+use bizra_store::audit::{AuditLog, FileLimits};
+use bizra_store::keystore::Keystore;
+use bizra_store::lock::DirLock;
+use bizra_store::{Store, StoreError, address_file};
+use embedder::{Counted, embedder};
 use futures_util::future::BoxFuture;
+use listener::{BoundListener, RunningListener};
+use plan::ChildPlanner;
+pub use start_error::StartError;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -18,25 +38,8 @@ use crate::actors::{
     agents, audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger,
     models, pattern_memory, preferences,
 };
-use crate::adapters::audit::{AuditLog, FileLimits};
 use crate::adapters::constitution_file::read;
-use crate::adapters::keystore::Keystore;
-use crate::adapters::lock::DirLock;
-use crate::adapters::p2p::link::PeerPlace;
-use crate::adapters::p2p::membership::Membership;
-use crate::adapters::process;
-use crate::adapters::store::{Store, StoreError, free_bytes};
 use crate::adapters::webhook::Webhook;
-use crate::address_file;
-use crate::clock;
-use crate::config::{Config, InferenceConfig};
-use crate::domain::constitution::Constitution;
-use crate::domain::embedding::Embed;
-use crate::domain::envelope::ClockFault;
-use crate::domain::federation::ProposalBounds;
-use crate::domain::inference::Tier;
-use crate::domain::passphrase::Passphrase;
-use crate::domain::replay::ReplayLimits;
 use crate::gate_runner::GateRunner;
 use crate::logging;
 use crate::messages::accounts::Accounts;
@@ -46,11 +49,6 @@ use crate::messages::gate_chain::ReloadError;
 use crate::messages::handles::Handles;
 use crate::metrics::{Metrics, StoreFigures};
 use crate::supervisor::{ChildSpec, Exit, Root};
-
-use embedder::{Counted, embedder};
-use listener::{BoundListener, RunningListener};
-use plan::ChildPlanner;
-pub use start_error::StartError;
 
 mod embedder;
 mod keys;

@@ -5,29 +5,29 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::restart;
+use bizra_domain::restart::{
+    ChildState, ExitClass, Group, GroupOutcome, GroupRules, RestartEffect,
+};
+use bizra_os::clock;
+pub use child::ChildSpec;
+use child::{ChildCommand, Live};
+use child_cells::ChildCells;
 use futures_util::FutureExt;
+use internal_events::{InternalEvent, Myself, note, note_after};
 use ractor::{ActorCell, ActorProcessingErr, SupervisionEvent};
+pub use root::{Exit, Root, group};
+use task_clock::TaskClock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, warn};
 
 use crate::actor::{Announce, Heartbeat};
-use crate::clock;
-use crate::domain::restart::{
-    self, ChildState, ExitClass, Group, GroupOutcome, GroupRules, RestartEffect,
-};
 use crate::messages::addr::Mail;
 use crate::messages::event::{ActorChange, Events};
 use crate::messages::supervisor::{ActorFailure, FAILURES_MAX, SupervisorMsg};
 use crate::metrics::Metrics;
-
-pub use child::ChildSpec;
-use child::{ChildCommand, Live};
-use child_cells::ChildCells;
-use internal_events::{InternalEvent, Myself, note, note_after};
-pub use root::{Exit, Root, group};
-use task_clock::TaskClock;
 
 mod child;
 mod child_cells;

@@ -5,10 +5,9 @@
 //! the feature `otlp` and an endpoint all of them make a trace, with the names of OpenTelemetry; see
 //! `adapters::otlp`.
 
+use bizra_domain::inference::{Generated, InferenceRequest};
 use hyper::HeaderMap;
 use tracing::Span;
-
-use crate::domain::inference::{Generated, InferenceRequest};
 
 #[cfg(feature = "otlp")]
 mod otel;

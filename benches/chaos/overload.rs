@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bizra_omega::actor::{Actor, Failure, MessageContext};
-use bizra_omega::adapters::process;
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Reply};
 use bizra_omega::metrics::Metrics;
+use bizra_os::process;
 
 use super::{Latencies, supervised, wait};
 

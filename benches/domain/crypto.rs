@@ -4,10 +4,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::identity::{Claim, KeyUse, NodeKey, verify_claim};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::identity::IdentityMsg;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::identity::{Claim, KeyUse, NodeKey, verify_claim};
 use bytes::Bytes;
 use ed25519_dalek::{Signer, SigningKey};
 use tokio::runtime::Runtime;

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bizra_omega::clock::now_ms;
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId, Options, SealedEnvelope, verify};
-use bizra_omega::domain::identity::{KeyUse, NodeKey};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::envelope::EnvelopeMsg;
+use bizra_os::clock::now_ms;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, Options, SealedEnvelope, verify};
+use bizra_proof::identity::{KeyUse, NodeKey};
 use bytes::Bytes;
 use ed25519_dalek::{Signer, SigningKey};
 use serde_json::{Value, json};

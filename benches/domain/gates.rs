@@ -4,13 +4,13 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::gate::{ContentType, GateInput, Surroundings, run};
-use bizra_omega::domain::json::validate;
-use bizra_omega::domain::profile::GateProfile;
-use bizra_omega::domain::score::Score;
+use bizra_gates::constitution::Constitution;
+use bizra_gates::gate::{ContentType, GateInput, Surroundings, run};
+use bizra_gates::profile::GateProfile;
+use bizra_gates::score::Score;
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::gate_chain::GateChainMsg;
+use bizra_proof::json::validate;
 use bytes::Bytes;
 use tokio::runtime::Runtime;
 

@@ -2,7 +2,7 @@
 
 use std::hint::black_box;
 
-use bizra_omega::domain::json::{canonical, parse, validate};
+use bizra_proof::json::{canonical, parse, validate};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 

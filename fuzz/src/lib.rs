@@ -4,16 +4,16 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use bizra_omega::domain::bytes::{from_hex, to_hex};
-use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
-use bizra_omega::domain::digest::{Digest, domain_separated_digest};
-use bizra_omega::domain::envelope::verify::read;
-use bizra_omega::domain::envelope::{EnvelopeId, GATES_BYTES_MAX, Options, VerifyReport, verify};
-use bizra_omega::domain::gate::{Action, ContentFacts, ContentType, GateInput, Surroundings, run};
-use bizra_omega::domain::id::NodeId;
-use bizra_omega::domain::identity::{KeyUse, NodeKey, Signature};
-use bizra_omega::domain::json::{canonical, parse};
-use bizra_omega::domain::profile::GateProfile;
+use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
+use bizra_gates::gate::{Action, ContentFacts, ContentType, GateInput, Surroundings, run};
+use bizra_gates::profile::GateProfile;
+use bizra_proof::bytes::{from_hex, to_hex};
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::envelope::verify::read;
+use bizra_proof::envelope::{EnvelopeId, GATES_BYTES_MAX, Options, VerifyReport, verify};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{KeyUse, NodeKey, Signature};
+use bizra_proof::json::{canonical, parse};
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
 

@@ -12,6 +12,20 @@ use bizra_agents::agent::{Agent, AgentError, Ending, Event, Letter};
 use bizra_agents::permit::Permit;
 use bizra_agents::place::{AgentRecord, AgentReply, Changes, Place, Work};
 use bizra_agents::sandbox::{Code, Effects, TurnError};
+use bizra_config::{AgentsConfig, Config};
+use bizra_domain::inference::request::RequestLimits;
+use bizra_os::clock;
+use bizra_os::clock::shown_ms as now_ms;
+use bizra_p2p::membership::Membership;
+use bizra_proof::bytes::{from_hex, to_hex};
+use bizra_proof::envelope::{
+    EnvelopeDraft, EnvelopeId, PARENTS_MAX, Parent, SealedEnvelope, TTL_S_MAX,
+};
+use bizra_proof::identity::{KeyUse, Signed};
+use bizra_store::Store;
+use guests::Guests;
+use host::NodeHost;
+use journal::Journal;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::sync::broadcast::error::RecvError;
@@ -19,20 +33,11 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info};
+use tree::AgentTree;
 
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext, joined};
 use crate::adapters::mcp::McpServer;
-use crate::adapters::p2p::membership::Membership;
-use crate::adapters::store::Store;
 use crate::adapters::texts::WebClient;
-use crate::clock::{self, shown_ms as now_ms};
-use crate::config::{AgentsConfig, Config};
-use crate::domain::bytes::{from_hex, to_hex};
-use crate::domain::envelope::{
-    EnvelopeDraft, EnvelopeId, PARENTS_MAX, Parent, SealedEnvelope, TTL_S_MAX,
-};
-use crate::domain::identity::{KeyUse, Signed};
-use crate::domain::inference::request::RequestLimits;
 use crate::messages::addr::{ActorName, Addr, Deadline, Reply, unless_abandoned};
 use crate::messages::agents::{AgentsMsg, NewAgent};
 use crate::messages::envelope::EnvelopeMsg;
@@ -40,10 +45,6 @@ use crate::messages::gate_chain::GateChainMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
-use guests::Guests;
-use host::NodeHost;
-use journal::Journal;
-use tree::AgentTree;
 
 mod guests;
 mod host;

@@ -6,8 +6,9 @@
 
 use std::sync::Arc;
 
+use bizra_store::audit::AuditLog;
+
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::adapters::audit::AuditLog;
 use crate::messages::audit::{AuditMsg, NotRecorded};
 use crate::metrics::AuditMeter;
 

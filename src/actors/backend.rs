@@ -6,16 +6,16 @@ pub mod remote;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::{Duration, Instant};
 
+use bizra_backends::model_server::ServerAnswer;
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::tools::ToolCall;
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, WaitStage, estimate,
+};
+use bizra_proof::bytes::to_hex;
 use futures_util::FutureExt;
 use tokio::sync::mpsc;
 
-use crate::adapters::model_server::ServerAnswer;
-use crate::adapters::upstream::{AnswerEnd, AnswerPart, ServerError};
-use crate::domain::bytes::to_hex;
-use crate::domain::inference::tools::ToolCall;
-use crate::domain::inference::{
-    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, WaitStage, estimate,
-};
 use crate::messages::addr::{Deadline, Reply};
 
 /// What is said of a model that was asked typed questions and takes none.

@@ -10,7 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use bizra_domain::chain::{Operation, Transaction};
+use bizra_domain::consensus::{Decision, SignedDecision};
+use bizra_domain::federation::{
+    PAGE_MAX, Proposal, ProposalBounds, ProposalId, ProposalOutcome, RecordedProposal, record,
+};
+use bizra_domain::gossip::GossipMode;
+use bizra_domain::gossip::roster::MEMBERS_MAX;
+use bizra_gates::constitution::Constitution;
+use bizra_gates::gate::{Action, ContentFacts, ContentType, GateInput, Receipt, Surroundings};
+use bizra_gates::profile::GateProfile;
+use bizra_gates::trust::Reputation;
+use bizra_p2p::membership::Membership;
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::{KeyUse, PublicKey, Signed};
+use bizra_proof::reject::RejectCode;
+use bizra_store::{ProposalKept, Store, StoreError};
 use bytes::Bytes;
+use driver::{ChainOrder, Driver};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout_at;
@@ -18,30 +35,12 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::adapters::p2p::membership::Membership;
-use crate::adapters::store::{ProposalKept, Store, StoreError};
-use crate::domain::chain::{Operation, Transaction};
-use crate::domain::consensus::{Decision, SignedDecision};
-use crate::domain::constitution::Constitution;
-use crate::domain::digest::Digest;
-use crate::domain::federation::{
-    PAGE_MAX, Proposal, ProposalBounds, ProposalId, ProposalOutcome, RecordedProposal, record,
-};
-use crate::domain::gate::{Action, ContentFacts, ContentType, GateInput, Receipt, Surroundings};
-use crate::domain::gossip::GossipMode;
-use crate::domain::gossip::roster::MEMBERS_MAX;
-use crate::domain::identity::{KeyUse, PublicKey, Signed};
-use crate::domain::profile::GateProfile;
-use crate::domain::reject::RejectCode;
-use crate::domain::trust::Reputation;
 use crate::gate_runner::GateRunner;
 use crate::messages::addr::{Addr, Deadline};
 use crate::messages::consensus::{ChainStatus, ConsensusError, ConsensusMsg};
 use crate::messages::event::{ConsensusEvent, Event, Events};
 use crate::messages::identity::IdentityMsg;
 use crate::metrics::FederationMeter;
-
-use driver::{ChainOrder, Driver};
 
 mod driver;
 mod founding;
@@ -114,7 +113,7 @@ pub struct ConsensusActor {
     pub store: Arc<Store>,
     /// How many are kept.
     pub bounds: ProposalBounds,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Where it tells of proposals and decisions.
     pub events: Events,

@@ -7,25 +7,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use bizra_gates::gate::{ContentFacts, ContentType, GateInput};
+use bizra_gates::profile::GateProfile;
+use bizra_proof::envelope::log::PAGE_MAX;
+use bizra_proof::envelope::{
+    EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, Options, SealError,
+    SealedEnvelope, Unsigned, VerifiedEnvelope, VerifyReport, examine,
+};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{KeyUse, PublicKey};
+use bizra_proof::json::canonical;
+use bizra_proof::reject::RejectCode;
+use bizra_proof::replay::{Nonce, ReplayError, ReplayLimits, ReplayWindow};
+use bizra_proof::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
+use bizra_store::{Appended, NonceRecorded, Store, StoreError};
 use bytes::Bytes;
 use serde_json::Value;
 use tracing::warn;
 
 use crate::actor::{Actor, Failure, MessageContext, run_blocking};
-use crate::adapters::store::{Appended, NonceRecorded, Store, StoreError};
-use crate::domain::envelope::log::PAGE_MAX;
-use crate::domain::envelope::{
-    EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, Options, SealError,
-    SealedEnvelope, Unsigned, VerifiedEnvelope, VerifyReport, examine,
-};
-use crate::domain::gate::{ContentFacts, ContentType, GateInput};
-use crate::domain::id::NodeId;
-use crate::domain::identity::{KeyUse, PublicKey};
-use crate::domain::json::canonical;
-use crate::domain::profile::GateProfile;
-use crate::domain::reject::RejectCode;
-use crate::domain::replay::{Nonce, ReplayError, ReplayLimits, ReplayWindow};
-use crate::domain::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
 use crate::messages::accounts::Bill;
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
 use crate::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX, EnvelopeMsg};
@@ -63,7 +63,7 @@ pub struct EnvelopeActor {
     pub store: Arc<Store>,
     /// How much the replay window remembers.
     pub limits: ReplayLimits,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Where it tells what was made, verified and refused.
     pub events: Events,

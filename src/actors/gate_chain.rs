@@ -7,16 +7,16 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bizra_gates::constitution::Constitution;
+use bizra_gates::gate::{GateInput, Receipt, Surroundings};
+use bizra_gates::profile::GateProfile;
+use bizra_gates::trust::Reputation;
+use bizra_proof::reject::RejectCode;
+use bizra_store::{Store, StoreError};
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
 use crate::adapters::constitution_file::{self, ConstitutionFileError};
-use crate::adapters::store::{Store, StoreError};
-use crate::domain::constitution::Constitution;
-use crate::domain::gate::{GateInput, Receipt, Surroundings};
-use crate::domain::profile::GateProfile;
-use crate::domain::reject::RejectCode;
-use crate::domain::trust::Reputation;
 use crate::gate_runner::{GateRunner, is_quick};
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::gate_chain::{GateChainMsg, ReloadError};
@@ -33,7 +33,7 @@ pub struct GateChainActor {
     pub file: Option<PathBuf>,
     /// Keeps the standings of senders.
     pub store: Arc<Store>,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
 }
 

@@ -6,15 +6,16 @@
 
 use std::sync::Arc;
 
+use bizra_config::GossipConfig;
+use bizra_domain::inference::request::RequestLimits;
+use bizra_p2p::link::{BadAnswer, PeerPlace, ProvenAnswer};
+use bizra_p2p::membership::Membership;
+use bizra_store::Store;
+use members::Federation;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::adapters::p2p::link::{BadAnswer, PeerPlace, ProvenAnswer};
-use crate::adapters::p2p::membership::Membership;
-use crate::adapters::store::Store;
-use crate::config::GossipConfig;
-use crate::domain::inference::request::RequestLimits;
 use crate::gate_runner::GateRunner;
 use crate::messages::addr::Addr;
 use crate::messages::backend::BackendMsg;
@@ -23,8 +24,6 @@ use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
 use crate::metrics::FederationMeter;
-
-use members::Federation;
 
 mod checks;
 mod exchange;

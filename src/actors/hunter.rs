@@ -6,6 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_hunter::{Finding, Hunter};
+use bizra_os::clock;
+use bizra_store::{RowBatch, RowTable, Store, StoreError};
+use collector::Collector;
+pub use collector::HunterSources;
 use serde_json::json;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -13,14 +17,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext, run_blocking};
-use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
 use crate::adapters::webhook::Webhook;
-use crate::clock;
 use crate::messages::event::{Event, FindingEvent, Topic};
 use crate::messages::hunter::{FindingList, HunterMsg};
-
-use collector::Collector;
-pub use collector::HunterSources;
 
 mod collector;
 mod scrape;

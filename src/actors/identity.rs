@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use bizra_proof::identity::{IdentityError, KeyUse, Signed, VerifyError, verify_claims};
+use bizra_store::keystore::{Keystore, KeystoreError, SealedError};
 use tokio::task::JoinSet;
 
 use crate::actor::{Actor, Failure, MessageContext, in_order};
-use crate::adapters::keystore::{Keystore, KeystoreError, SealedError};
-use crate::domain::identity::{IdentityError, KeyUse, Signed, VerifyError, verify_claims};
 use crate::messages::addr::{Reply, unless_abandoned};
 use crate::messages::identity::{BATCH_MAX, IdentityMsg};
 

@@ -14,6 +14,22 @@ mod proof;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_domain::gossip::roster::transport_key;
+use bizra_domain::inference::affinity::ConversationKey;
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::route::{Offer, RouteStep, Stock};
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
+    breaker, estimate, retry, route,
+};
+use bizra_domain::ledger::{Demand, LOCAL, member_account};
+use bizra_domain::rate::ClientAddr;
+use bizra_gates::gate::{GateInput, Receipt, Surroundings};
+use bizra_gates::profile::GateProfile;
+use bizra_p2p::link::PeerPlace;
+use bizra_proof::envelope::{EnvelopeId, SealError};
+use bizra_proof::reject::RejectCode;
+use bizra_store::{Store, StoreError};
 use tokio::sync::mpsc;
 
 use crate::actor::{Actor, Failure, MessageContext};
@@ -23,23 +39,6 @@ use crate::actors::inference_router::listing::ModelLists;
 use crate::actors::inference_router::output::Output;
 use crate::actors::inference_router::pool::BackendPool;
 use crate::actors::inference_router::proof::AnswerProof;
-use crate::adapters::p2p::link::PeerPlace;
-use crate::adapters::store::{Store, StoreError};
-use crate::config;
-use crate::domain::envelope::{EnvelopeId, SealError};
-use crate::domain::gate::{GateInput, Receipt, Surroundings};
-use crate::domain::gossip::roster::transport_key;
-use crate::domain::inference::affinity::ConversationKey;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::route::{self, Offer, RouteStep, Stock};
-use crate::domain::inference::{
-    AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
-};
-use crate::domain::inference::{breaker, estimate, retry};
-use crate::domain::ledger::{Demand, LOCAL, member_account};
-use crate::domain::profile::GateProfile;
-use crate::domain::rate::ClientAddr;
-use crate::domain::reject::RejectCode;
 use crate::gate_runner::GateRunner;
 use crate::messages::accounts::{Accounts, TokenHold};
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
@@ -165,13 +164,13 @@ pub struct RoutingRules {
 
 impl Default for RoutingRules {
     fn default() -> Self {
-        Self::from_config(&config::InferenceConfig::default())
+        Self::from_config(&bizra_config::InferenceConfig::default())
     }
 }
 
 impl RoutingRules {
     /// What the configuration asks for.
-    pub fn from_config(config: &config::InferenceConfig) -> Self {
+    pub fn from_config(config: &bizra_config::InferenceConfig) -> Self {
         let (breaker, retry) = (&config.breaker, &config.retry);
         Self {
             waiting_max: config.queue.waiting_max,

@@ -4,19 +4,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::sync::Mutex;
-
-use crate::actor::{Actor, Failure, MessageContext};
-use crate::adapters::p2p::membership::{MemberView, Membership};
-use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
-use crate::clock;
-use crate::domain::bytes::to_hex;
-use crate::domain::chain::Validator;
-use crate::domain::digest::domain_separated_digest;
-use crate::domain::ledger::{
+use bizra_domain::chain::Validator;
+use bizra_domain::ledger::{
     AccessKey, DAYS_KEPT, KEY_PREFIX, KeyTerms, MEMBER, Posting, SUPPLY, Usage, UsageReceipt,
     day_of, member_account,
 };
+use bizra_os::clock;
+use bizra_p2p::membership::{MemberView, Membership};
+use bizra_proof::bytes::to_hex;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_store::{RowBatch, RowTable, Store, StoreError};
+use tokio::sync::Mutex;
+
+use crate::actor::{Actor, Failure, MessageContext};
 use crate::messages::accounts::Accounts;
 use crate::messages::ledger::{
     KeyStatus, LedgerError, LedgerMsg, MadeKey, MemberBalance, UsageLine, UsageReport,

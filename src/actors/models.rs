@@ -4,21 +4,21 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bizra_backends::models::download::pull;
+use bizra_backends::models::hub::Hub;
+use bizra_backends::models::{ModelStore, ModelStoreError, StopFlag, catalogue};
+use bizra_config::Config;
+use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
+use bizra_domain::model_store::index::IndexError;
+use bizra_domain::model_store::listing::{ModelsError, RemovedModel, StoreListing, VerifiedModel};
+use bizra_domain::model_store::pulls::{Begun, PullInfo, PullState, Pulls, RUNNING_MAX};
+use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
+use bizra_os::clock;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext, run_blocking};
-use crate::adapters::models::download::pull;
-use crate::adapters::models::hub::Hub;
-use crate::adapters::models::{ModelStore, ModelStoreError, StopFlag, catalogue};
-use crate::clock;
-use crate::config::Config;
-use crate::domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
-use crate::domain::model_store::index::IndexError;
-use crate::domain::model_store::listing::{ModelsError, RemovedModel, StoreListing, VerifiedModel};
-use crate::domain::model_store::pulls::{Begun, PullInfo, PullState, Pulls, RUNNING_MAX};
-use crate::domain::model_store::{ModelName, PullProgress, PullStage};
 use crate::messages::addr::{Deadline, Reply, unless_abandoned};
 use crate::messages::event::{Event, Events, ModelEvent};
 use crate::messages::models::ModelsMsg;

@@ -11,23 +11,22 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::federation::{
+    Proposal, ProposalDraft, ProposalId, ProposalOutcome, RecordedProposal,
+};
+use bizra_domain::pattern::{BATCH_MAX, Elevation, Pattern, PatternError, PatternId, Remembered};
+use job::{PatternChange, PatternJob};
+use service::unavailable;
+pub use service::{PatternService, PatternServiceParts};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::domain::federation::{
-    Proposal, ProposalDraft, ProposalId, ProposalOutcome, RecordedProposal,
-};
-use crate::domain::pattern::{BATCH_MAX, Elevation, Pattern, PatternError, PatternId, Remembered};
 use crate::messages::addr::{Addr, Deadline, Reply};
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::{Changed, Elevated, MemoryError, PatternMemoryMsg};
-
-use job::{PatternChange, PatternJob};
-use service::unavailable;
-pub use service::{PatternService, PatternServiceParts};
 
 /// The actor's name.
 pub const NAME: &str = "pattern-memory";
@@ -51,7 +50,7 @@ pub struct PatternMemoryActor {
     pub identity: Addr<IdentityMsg>,
     /// Decides on elevations.
     pub consensus: Addr<ConsensusMsg>,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
 }
 

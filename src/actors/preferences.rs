@@ -4,15 +4,15 @@
 
 use std::sync::Arc;
 
-use crate::actor::{Actor, Failure, MessageContext};
-use crate::adapters::store::{Store, StoreError};
-use crate::clock;
-use crate::config;
-use crate::domain::preference::render::render;
-use crate::domain::preference::{
+use bizra_domain::preference::render::render;
+use bizra_domain::preference::{
     ObservationEffect, Observed, PAGE_MAX, PreferenceBounds, PreferenceChoice, PreferenceProfile,
     RenderedPreferences, Selection, Subject,
 };
+use bizra_os::clock;
+use bizra_store::{Store, StoreError};
+
+use crate::actor::{Actor, Failure, MessageContext};
 use crate::messages::preferences::{PreferencesError, PreferencesMsg};
 use crate::metrics::{Metrics, PreferenceMeter};
 
@@ -26,7 +26,7 @@ pub struct PreferencesActor {
     pub store: Arc<Store>,
     /// How much is kept.
     pub bounds: PreferenceBounds,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Counts what is learned and told.
     pub meter: PreferenceMeter,
@@ -35,7 +35,7 @@ pub struct PreferencesActor {
 impl PreferencesActor {
     /// As the configuration asks for.
     pub fn from_config(
-        config: &config::PreferencesConfig,
+        config: &bizra_config::PreferencesConfig,
         store: &Arc<Store>,
         metrics: &Metrics,
     ) -> Self {

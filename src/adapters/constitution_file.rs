@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::domain::constitution::{Constitution, ConstitutionError, DOCUMENT_BYTES_MAX};
+use bizra_gates::constitution::{Constitution, ConstitutionError, DOCUMENT_BYTES_MAX};
 
 /// Why a file gives no constitution.
 #[derive(Debug, thiserror::Error)]
@@ -37,8 +37,9 @@ pub fn read(path: &Path) -> Result<Constitution, ConstitutionFileError> {
 
 #[cfg(test)]
 mod tests {
+    use bizra_gates::constitution::DEFAULT_TOML;
+
     use super::*;
-    use crate::domain::constitution::DEFAULT_TOML;
 
     #[test]
     fn a_file_is_read_whole_or_refused_with_its_name() {

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use bizra_agents::agent::TEXT_BYTES_MAX;
+use bizra_backends::upstream::clip;
+use bizra_domain::inference::tools::Tool;
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -15,9 +17,6 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, LinesCodec};
-
-use crate::adapters::upstream::clip;
-use crate::domain::inference::tools::Tool;
 
 /// Bytes of one message.
 const LINE_BYTES_MAX: usize = 4 << 20;

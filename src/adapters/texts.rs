@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_backends::upstream;
+use bizra_backends::upstream::Access;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
 use tokio::sync::OnceCell;
-
-use crate::adapters::upstream::{self, Access};
 
 /// Bytes of a file or a page.
 const BYTES_MAX: usize = 4 << 20;

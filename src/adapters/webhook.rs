@@ -3,11 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bizra_backends::upstream::{Access, ServerWaits, client, reason_of};
+use bizra_os::private_file;
 use reqwest::{Client, Url};
 use serde_json::Value;
-
-use crate::adapters::upstream::{Access, ServerWaits, client, reason_of};
-use crate::private_file;
 
 const WAIT: Duration = Duration::from_secs(10);
 

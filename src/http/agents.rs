@@ -9,12 +9,12 @@ use bizra_agents::agent::{AgentError, Ending};
 use bizra_agents::permit::{Grant, Usage};
 use bizra_agents::place::{AgentRecord, Location};
 use bizra_agents::sandbox::CODE_BYTES_MAX;
+use bizra_domain::inference::tools::Tool;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::inference::tools::Tool;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::{self, Body};
 use crate::http::error::ApiError;

@@ -3,17 +3,17 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use bizra_domain::inference::conversation::ChatTurn;
+use bizra_domain::inference::estimate;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::conversation::ChatTurn;
-use crate::domain::inference::estimate;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
-use crate::domain::json::JsonText;
 use crate::http::app::App;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_field};
@@ -520,8 +520,9 @@ impl ResponseEncoder for AnthropicEncoder {
 
 #[cfg(test)]
 mod tests {
+    use bizra_domain::inference::conversation::Role;
+
     use super::*;
-    use crate::domain::inference::conversation::Role;
 
     fn raw(body: Value) -> Result<RawRequest, String> {
         asked(body).map(|it| it.raw).map_err(|it| it.details().unwrap_or_default().to_owned())

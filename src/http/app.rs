@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
+use bizra_domain::embedding::Embed;
+use bizra_domain::rate::ClientAddr;
 use hyper::http::request::Parts;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::domain::embedding::Embed;
-use crate::domain::rate::ClientAddr;
 use crate::http::auth::{Auth, Class};
 use crate::http::docs::ApiDocument;
 use crate::http::error::ApiError;

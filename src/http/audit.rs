@@ -1,9 +1,9 @@
 //! Puts privileged calls on record, before they take effect.
 
 use axum::extract::{MatchedPath, Request};
+use bizra_proof::audit::Call;
 use hyper::HeaderMap;
 
-use crate::domain::audit::Call;
 use crate::http::app::App;
 use crate::http::auth::locality;
 use crate::http::error::ApiError;

@@ -4,14 +4,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
-use hyper::HeaderMap;
-use hyper::StatusCode;
+use bizra_config::AuthMode;
+use bizra_domain::ledger::KEY_PREFIX;
 use hyper::header::{AUTHORIZATION, HeaderName};
+use hyper::{HeaderMap, StatusCode};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
-use crate::config::AuthMode;
-use crate::domain::ledger::KEY_PREFIX;
 use crate::http::error::ApiError;
 use crate::http::proxies::is_of_a_proxy;
 use crate::http::server::PeerAddr;

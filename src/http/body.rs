@@ -4,6 +4,8 @@ mod strict;
 
 use axum::body::Body as AxumBody;
 use axum::extract::{FromRequest, Request};
+use bizra_proof::json;
+use bizra_proof::json::{JsonError, JsonProblem};
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Body as _;
@@ -13,7 +15,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::domain::json::{self, JsonError, JsonProblem};
 use crate::http::app::App;
 use crate::http::body::strict::Strict;
 use crate::http::error::ApiError;

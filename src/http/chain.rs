@@ -3,13 +3,13 @@
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
+use bizra_domain::chain::DecidedBlock;
+use bizra_proof::digest::Digest;
+use bizra_proof::id::NodeId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::domain::chain::DecidedBlock;
-use crate::domain::digest::Digest;
-use crate::domain::id::NodeId;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::ApiError;

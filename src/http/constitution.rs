@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_gates::constitution::document::{
+    AutonomyTerms, ConstitutionRule, Penalty, Profiles, TrustTerms,
+};
+use bizra_gates::constitution::{Constitution, ConstitutionCheck, RuleCheck, RulesVerdict};
+use bizra_gates::gate::meaning::MeaningTerms;
+use bizra_gates::score::Score;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::constitution::document::{
-    AutonomyTerms, ConstitutionRule, Penalty, Profiles, TrustTerms,
-};
-use crate::domain::constitution::{Constitution, ConstitutionCheck, RuleCheck, RulesVerdict};
-use crate::domain::gate::meaning::MeaningTerms;
-use crate::domain::score::Score;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::ApiError;

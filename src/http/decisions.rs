@@ -1,15 +1,15 @@
 //! `/v1/systemone`: typed questions about a text, answered with probabilities by a decision model.
 
 use axum::response::Response;
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::request::RawRequest;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::json::JsonText;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::generation::{Asked, Finished, Generation, ResponseEncoder};

@@ -6,22 +6,22 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use bizra_os::clock;
+use bizra_proof::attestation::Statement;
+use bizra_proof::bytes::from_hex;
+use bizra_proof::envelope::log::PAGE_MAX;
+use bizra_proof::envelope::{
+    EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, Parent, TTL_S_MAX,
+};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::KeyUse;
+use bizra_proof::json::JsonProblem;
+use bizra_proof::reject::RejectCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::clock;
-use crate::domain::attestation::Statement;
-use crate::domain::bytes::from_hex;
-use crate::domain::envelope::log::PAGE_MAX;
-use crate::domain::envelope::{
-    EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, Parent, TTL_S_MAX,
-};
-use crate::domain::id::NodeId;
-use crate::domain::identity::KeyUse;
-use crate::domain::json::JsonProblem;
-use crate::domain::reject::RejectCode;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::audit;
 use crate::http::body::{self, Body, RawBody};

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::response::{IntoResponse, Response};
+use bizra_domain::inference::InferenceError;
+use bizra_domain::inference::request::RequestError;
+use bizra_domain::model_store::listing::ModelsError;
+use bizra_proof::envelope::SealError;
+use bizra_proof::identity::IdentityError;
+use bizra_proof::reject::RejectCode;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use serde_json::{Map, Value, json};
 
-use crate::domain::envelope::SealError;
-use crate::domain::identity::IdentityError;
-use crate::domain::inference::InferenceError;
-use crate::domain::inference::request::RequestError;
-use crate::domain::model_store::listing::ModelsError;
-use crate::domain::reject::RejectCode;
 use crate::messages::addr::CallError;
 use crate::messages::consensus::ConsensusError;
 use crate::messages::gate_chain::ReloadError;

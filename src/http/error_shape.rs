@@ -144,9 +144,10 @@ fn code(own: &'static str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use bizra_domain::inference::InferenceError;
+    use bizra_proof::reject::RejectCode;
+
     use super::*;
-    use crate::domain::inference::InferenceError;
-    use crate::domain::reject::RejectCode;
 
     fn rendered(error: &ApiError) -> (u16, Value) {
         let (status, json) = ErrorShape::OpenAi.render(error, "id");

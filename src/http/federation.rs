@@ -5,19 +5,19 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_domain::federation::{
+    CONTENT_BYTES_MAX, PAGE_MAX, PATTERN_ID_CHARS_MAX, Proposal, ProposalDraft, ProposalError,
+    ProposalId, ProposalOutcome, ProposalRange, RecordedProposal, elevation_min,
+};
+use bizra_domain::gossip::{FederationError, GossipMode, NearbyNode, Peer};
+use bizra_proof::envelope::timestamp_text;
+use bizra_proof::id::NodeId;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::domain::envelope::timestamp_text;
-use crate::domain::federation::{
-    CONTENT_BYTES_MAX, PAGE_MAX, PATTERN_ID_CHARS_MAX, Proposal, ProposalDraft, ProposalError,
-    ProposalId, ProposalOutcome, ProposalRange, RecordedProposal, elevation_min,
-};
-use crate::domain::gossip::{FederationError, GossipMode, NearbyNode, Peer};
-use crate::domain::id::NodeId;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::{Body, OptionalBody};
 use crate::http::error::{ApiError, invalid_hex};

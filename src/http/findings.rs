@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use bizra_hunter::{Finding, Silenced, Symptom};
+use bizra_os::clock;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::clock;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::ApiError;

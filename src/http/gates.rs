@@ -2,17 +2,15 @@
 
 use axum::Json;
 use axum::extract::State;
+use bizra_gates::constitution::document::Enforcement;
+use bizra_gates::gate::{ContentFacts, ContentType, GateInput, GateVerdict, Receipt, SOURCES_MAX};
+use bizra_gates::profile::{Gate, GateProfile};
+use bizra_gates::score::{Score, ScoreSource};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::constitution::document::Enforcement;
-use crate::domain::gate::{
-    ContentFacts, ContentType, GateInput, GateVerdict, Receipt, SOURCES_MAX,
-};
-use crate::domain::profile::{Gate, GateProfile};
-use crate::domain::score::{Score, ScoreSource};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::constitution::score;

@@ -5,14 +5,14 @@ use std::fmt::Display;
 
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
+use bizra_domain::inference::request::{RawRequest, SEED_MAX};
+use bizra_domain::rate::ClientAddr;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use futures_util::future::try_join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::request::{RawRequest, SEED_MAX};
-use crate::domain::json::JsonText;
-use crate::domain::rate::ClientAddr;
 use crate::http::app::{App, ClientTimeout, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::openai::models::AUTO;

@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_domain::inference::route::find_model;
+use bizra_domain::inference::{ModelInfo, Tier};
+use bizra_gates::constitution::document::Enforcement;
+use bizra_proof::json::JsonText;
 use serde::Serialize;
 use serde_json::{Map, json};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::constitution::document::Enforcement;
-use crate::domain::inference::route::find_model;
-use crate::domain::inference::{ModelInfo, Tier};
-use crate::domain::json::JsonText;
 use crate::http::actors::walk;
 use crate::http::app::{App, MayKnow};
 use crate::http::error::ApiError;

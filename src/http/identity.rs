@@ -4,6 +4,9 @@
 use axum::Json;
 use axum::extract::State;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_os::clock;
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{Claim, IdentityInfo, KeyUse, Signed};
 use bytes::Bytes;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -11,9 +14,6 @@ use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::clock;
-use crate::domain::id::NodeId;
-use crate::domain::identity::{Claim, IdentityInfo, KeyUse, Signed};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::{Body, OptionalBody};
 use crate::http::error::ApiError;

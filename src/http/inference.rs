@@ -3,15 +3,15 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
+use bizra_domain::inference::{Attempt, InferenceRequest, ModelInfo, Tier};
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
-use crate::domain::inference::{Attempt, InferenceRequest, ModelInfo, Tier};
-use crate::domain::json::JsonText;
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::{Body, read_as};
 use crate::http::error::ApiError;
@@ -442,8 +442,9 @@ pub(super) async fn tier(
 
 #[cfg(test)]
 mod tests {
+    use bizra_domain::inference::request::RequestLimits;
+
     use super::*;
-    use crate::domain::inference::request::RequestLimits;
     use crate::http::body::from_json;
     use crate::http::error_shape::ErrorShape;
 

@@ -3,12 +3,12 @@
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_domain::ledger::{DAYS_KEPT, Denial, KeyError, KeyTerms};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::domain::ledger::{DAYS_KEPT, Denial, KeyError, KeyTerms};
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::ApiError;

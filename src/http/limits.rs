@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::config::{Config, WsConfig};
-use crate::domain::embedding::ngram;
-use crate::domain::inference::request;
+use bizra_config::{Config, WsConfig};
+use bizra_domain::embedding::ngram;
+use bizra_domain::inference::request;
+
 use crate::http::proxies::TrustedProxies;
 use crate::http::rate::Rates;
 

@@ -3,13 +3,13 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use bizra_domain::inference::request::RawRequest;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::inference::request::RawRequest;
 use crate::http::body::{Body, read_as};
 use crate::http::error::ApiError;
 use crate::http::generation::Generation;

@@ -3,13 +3,13 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
+use bizra_domain::model_store::ModelName;
+use bizra_domain::model_store::listing::{FileCondition, StoreListing, VerifiedModel};
+use bizra_domain::model_store::pulls::PullInfo;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::domain::model_store::ModelName;
-use crate::domain::model_store::listing::{FileCondition, StoreListing, VerifiedModel};
-use crate::domain::model_store::pulls::PullInfo;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::{Body, OptionalBody};
 use crate::http::error::ApiError;

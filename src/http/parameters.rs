@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use bizra_domain::inference::request::{RawRequest, SEED_MAX};
+use bizra_domain::inference::tools::AnswerFormat;
+use bizra_proof::json::INTEGER_MAX;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::domain::inference::request::{RawRequest, SEED_MAX};
-use crate::domain::inference::tools::AnswerFormat;
-use crate::domain::json::INTEGER_MAX;
 use crate::http::body::read_as;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::openai::parameters::Vendor;

@@ -4,23 +4,26 @@ mod answers;
 mod error;
 mod requests;
 
+pub(super) use answers::*;
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_domain::pattern::feedback::{Opinion, statement};
+use bizra_domain::pattern::ledger::Learned;
+use bizra_domain::pattern::view::{Filter, Query as Wanted};
+use bizra_domain::pattern::{
+    BATCH_MAX, CONTENT_BYTES_MAX, Lesson, PAGE_MAX, PatternError, PatternId, PatternRange,
+    PatternSource, PatternTags,
+};
+use bizra_os::clock;
+use bizra_proof::bytes::from_hex;
+use bizra_proof::identity::{KeyUse, PublicKey, Signature};
+use error::refused;
+pub(super) use requests::*;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::clock;
-use crate::domain::bytes::from_hex;
-use crate::domain::identity::{KeyUse, PublicKey, Signature};
-use crate::domain::pattern::feedback::{Opinion, statement};
-use crate::domain::pattern::ledger::Learned;
-use crate::domain::pattern::view::{Filter, Query as Wanted};
-use crate::domain::pattern::{
-    BATCH_MAX, CONTENT_BYTES_MAX, Lesson, PAGE_MAX, PatternError, PatternId, PatternRange,
-    PatternSource, PatternTags,
-};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::{ApiError, invalid_hex};
@@ -31,10 +34,6 @@ use crate::http::page::{next_after, page_limit};
 use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 use crate::messages::addr::Deadline;
 use crate::messages::pattern_memory::Changed;
-
-pub(super) use answers::*;
-use error::refused;
-pub(super) use requests::*;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bizra_domain::rate::ClientAddr;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::domain::rate::ClientAddr;
 use crate::http::proxies::TrustedProxies;
 
 /// How many of something each client holds. A client that holds none takes no room.

@@ -3,17 +3,18 @@
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_domain::preference;
+use bizra_domain::preference::{
+    ChoiceError, ChoiceKind, ChoiceSlot, PAGE_MAX, PreferenceChoice, ProfileEntry, Selection,
+    Subject, SubjectPage, join,
+};
+use bizra_gates::score::Score;
+use bizra_proof::reject::RejectCode;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::domain::preference::{
-    self, ChoiceError, ChoiceKind, ChoiceSlot, PAGE_MAX, PreferenceChoice, ProfileEntry, Selection,
-    Subject, SubjectPage, join,
-};
-use crate::domain::reject::RejectCode;
-use crate::domain::score::Score;
 use crate::http::app::{App, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::ApiError;

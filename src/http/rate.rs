@@ -7,11 +7,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bizra_domain::rate::{BucketRule, Buckets, ClientAddr};
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use tokio::time::Instant;
 
-use crate::domain::rate::{BucketRule, Buckets, ClientAddr};
 use crate::http::app::App;
 use crate::http::auth::{Class, Locality, locality};
 use crate::http::error::ApiError;

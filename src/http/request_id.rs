@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use axum::extract::FromRequestParts;
+use bizra_domain::name::is_plain;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 
-use crate::domain::name::is_plain;
 use crate::http::error::ApiError;
 
 /// Where it travels.

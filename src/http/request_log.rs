@@ -260,13 +260,13 @@ mod tests {
     use axum::Router;
     use axum::middleware::from_fn_with_state;
     use axum::routing::get;
+    use bizra_config::AuthMode;
+    use bizra_domain::embedding::ngram::NgramEmbedder;
     use http_body_util::BodyExt;
     use serde_json::Value;
     use tower::ServiceExt;
 
     use super::*;
-    use crate::config::AuthMode;
-    use crate::domain::embedding::ngram::NgramEmbedder;
     use crate::http::app::AppParts;
     use crate::http::auth::{Auth, BearerToken};
     use crate::http::limits::HttpLimits;

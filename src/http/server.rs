@@ -2,14 +2,13 @@
 //!
 //! `axum::serve` has no timeouts at all, so the loop is our own over hyper's HTTP/1 connection.
 
-use std::fmt;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use axum::Router;
 use axum::body::Body;

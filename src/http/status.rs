@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_os::machine::free_bytes;
 use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::adapters::store::free_bytes;
 use crate::http::actors::{LastFailure, walk};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::error::ApiError;

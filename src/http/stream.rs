@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::Response;
+use bizra_domain::inference::{AnswerPiece, InferenceRequest};
+use bizra_proof::envelope::EnvelopeId;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::{AnswerPiece, InferenceRequest};
 use crate::http::error::ApiError;
 use crate::http::generation::{Finished, Generation, ResponseEncoder, name_envelope};
 use crate::http::preferences::Applied;

@@ -4,11 +4,11 @@
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
+use bizra_proof::tlog::{LogKey, Tile};
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
 use utoipa_axum::routes;
 
-use crate::domain::tlog::{LogKey, Tile};
 use crate::http::app::{App, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::openapi::forms::LogTilePath;

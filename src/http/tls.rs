@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use bizra_store::address_file::fingerprint;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
-
-use crate::address_file::fingerprint;
 
 /// A chain of a few certificates has some ten kilobytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;

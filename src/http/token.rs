@@ -5,6 +5,8 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_store::token_file;
+use bizra_store::token_file::TokenError;
 use hyper::{HeaderMap, StatusCode};
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -14,7 +16,6 @@ use crate::http::app::App;
 use crate::http::auth::BearerToken;
 use crate::http::error::ApiError;
 use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
-use crate::token_file::{self, TokenError};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![group(Class::Privileged, RateLimit::Privileged, TimeLimit::Request, [routes!(rotate)])]
@@ -78,8 +79,9 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
+    use bizra_store::token_file::FILE_NAME;
+
     use super::*;
-    use crate::token_file::FILE_NAME;
 
     fn write(dir: &Path, text: &[u8], mode: u32) {
         let path = dir.join(FILE_NAME);

@@ -4,13 +4,13 @@
 use std::mem::take;
 
 use axum::response::Response;
+use bizra_domain::inference::conversation::{ChatTurn, Message, Role};
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::Tool;
+use bizra_domain::inference::{InferenceError, InferenceRequest};
+use bizra_domain::rate::ClientAddr;
 use hyper::header::HeaderValue;
 
-use crate::domain::inference::conversation::{ChatTurn, Message, Role};
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::Tool;
-use crate::domain::inference::{InferenceError, InferenceRequest};
-use crate::domain::rate::ClientAddr;
 use crate::http::auth::not_for_keys;
 use crate::http::error::{ApiError, invalid_at};
 use crate::http::generation::{

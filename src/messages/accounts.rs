@@ -5,13 +5,13 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bizra_domain::inference::ModelInfo;
+use bizra_domain::inference::route::find_model;
+use bizra_domain::ledger::{AccessKey, Budgets, Demand, Denial, Posting, Reservation, Usage};
+use bizra_domain::rate::ClientAddr;
+use bizra_os::clock;
 use tokio::sync::Notify;
 
-use crate::clock;
-use crate::domain::inference::ModelInfo;
-use crate::domain::inference::route::find_model;
-use crate::domain::ledger::{AccessKey, Budgets, Demand, Denial, Posting, Reservation, Usage};
-use crate::domain::rate::ClientAddr;
 use crate::messages::ledger::KeyStatus;
 use crate::metrics::LedgerMeter;
 

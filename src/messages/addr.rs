@@ -15,17 +15,16 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use ractor::{ActorRef, ActorStatus};
-use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
-
-use crate::metrics::AddrMeter;
-
 use callers::Callers;
 use mail::MailboxLimit;
 pub use mail::Permit;
 pub(crate) use mail::{Delivery, Mail};
+use ractor::{ActorRef, ActorStatus};
 use succession::{Killed, Serving, Succession};
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use crate::metrics::AddrMeter;
 
 mod callers;
 mod mail;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bizra_agents::agent::AgentError;
 use bizra_agents::permit::Grant;
 use bizra_agents::place::{AgentRecord, AgentReply};
+use bizra_domain::inference::tools::Tool;
+use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::domain::envelope::{EnvelopeId, SealedEnvelope};
-use crate::domain::inference::tools::Tool;
 use crate::messages::requests::requests;
 
 /// An agent to start.

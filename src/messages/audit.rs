@@ -1,6 +1,7 @@
 //! What the audit actor can be asked. It keeps the record of privileged calls.
 
-use crate::domain::audit::Call;
+use bizra_proof::audit::Call;
+
 use crate::messages::requests::requests;
 
 /// Why a call is not on record.

@@ -1,9 +1,9 @@
 //! Requests to an inference backend, whatever runs behind it.
 
+use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
+use bizra_domain::inference::{AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo};
 use tokio::sync::mpsc;
 
-use crate::domain::inference::fit::{AnswerFit, ClaimedAnswer};
-use crate::domain::inference::{AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo};
 use crate::messages::addr::Deadline;
 use crate::messages::requests::requests;
 

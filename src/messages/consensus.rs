@@ -1,15 +1,15 @@
 //! What the consensus actor can be asked. It decides on proposals.
 
+use bizra_domain::chain::{DecidedBlock, Equivocation, SignedGenesis};
+use bizra_domain::consensus::Decisions;
+use bizra_domain::federation::{Proposal, ProposalId, ProposalRange, RecordedProposal};
+use bizra_proof::digest::Digest;
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::PublicKey;
+use bizra_proof::reject::RejectCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::domain::chain::{DecidedBlock, Equivocation, SignedGenesis};
-use crate::domain::consensus::Decisions;
-use crate::domain::digest::Digest;
-use crate::domain::federation::{Proposal, ProposalId, ProposalRange, RecordedProposal};
-use crate::domain::id::NodeId;
-use crate::domain::identity::PublicKey;
-use crate::domain::reject::RejectCode;
 use crate::messages::requests::requests;
 
 /// Why a proposal was not taken, or nothing could be told of it.

@@ -1,12 +1,12 @@
 //! What the envelope actor can be asked: sealing, checking, the log and the replay window.
 
-use bytes::Bytes;
-
-use crate::domain::envelope::{
+use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, SealError, SealedEnvelope,
     VerifyReport,
 };
-use crate::domain::tlog::{Hash, InclusionProof, SignedCheckpoint, Tile};
+use bizra_proof::tlog::{Hash, InclusionProof, SignedCheckpoint, Tile};
+use bytes::Bytes;
+
 use crate::messages::accounts::Bill;
 use crate::messages::requests::requests;
 

@@ -3,17 +3,17 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bizra_domain::gossip::GossipMode;
+use bizra_domain::model_store::ModelName;
+use bizra_domain::model_store::listing::VerifiedModel;
+use bizra_domain::model_store::pulls::PullInfo;
+use bizra_gates::score::Score;
+use bizra_os::clock;
 use prometheus_client::metrics::counter::Counter;
 use serde::{Serialize, Serializer};
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 
-use crate::clock;
-use crate::domain::gossip::GossipMode;
-use crate::domain::model_store::ModelName;
-use crate::domain::model_store::listing::VerifiedModel;
-use crate::domain::model_store::pulls::PullInfo;
-use crate::domain::score::Score;
 use crate::messages::addr::ActorName;
 
 /// Events of a topic that a slow subscriber may be behind before it loses the oldest. An event is

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::domain::constitution::{Constitution, ConstitutionError};
-use crate::domain::gate::{GateInput, Receipt};
-use crate::domain::profile::GateProfile;
+use bizra_gates::constitution::{Constitution, ConstitutionError};
+use bizra_gates::gate::{GateInput, Receipt};
+use bizra_gates::profile::GateProfile;
+
 use crate::messages::requests::requests;
 
 /// Why the constitution stays what it was.

@@ -1,7 +1,8 @@
 //! What the gossip actor can be asked. It knows the other nodes.
 
-use crate::domain::gossip::{FederationError, MadeInvitation, NetworkView, Peer};
-use crate::domain::id::NodeId;
+use bizra_domain::gossip::{FederationError, MadeInvitation, NetworkView, Peer};
+use bizra_proof::id::NodeId;
+
 use crate::messages::requests::requests;
 
 requests! {

@@ -1,12 +1,12 @@
 //! What the identity actor can be asked. It is the only holder of the node's secret keys.
 
-use bytes::Bytes;
-
-use crate::domain::id::NodeId;
-use crate::domain::identity::{
+use bizra_domain::passphrase::Passphrase;
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{
     Claim, IdentityError, IdentityInfo, KeyUse, Rotated, Signed, VerifyError,
 };
-use crate::domain::passphrase::Passphrase;
+use bytes::Bytes;
+
 use crate::messages::requests::requests;
 
 /// Messages or claims in one batch.

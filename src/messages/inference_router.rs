@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-
-use crate::domain::envelope::{EnvelopeId, SealedEnvelope};
-use crate::domain::gate::Receipt;
-use crate::domain::inference::{
+use bizra_domain::inference::{
     AnswerPiece, Attempt, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
-use crate::domain::rate::ClientAddr;
+use bizra_domain::rate::ClientAddr;
+use bizra_gates::gate::Receipt;
+use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
+use tokio::sync::mpsc;
+
 use crate::messages::requests::requests;
 
 /// An answer and its proof.

@@ -1,9 +1,9 @@
 //! What the ledger actor can be asked: keys, and who used how much.
 
+use bizra_domain::ledger::{KeyError, KeyTerms, Usage, UsageReceipt};
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::domain::ledger::{KeyError, KeyTerms, Usage, UsageReceipt};
 use crate::messages::accounts::Bill;
 use crate::messages::requests::requests;
 

@@ -1,8 +1,9 @@
 //! Requests to the models actor, which brings models to this machine and keeps them.
 
-use crate::domain::model_store::ModelName;
-use crate::domain::model_store::listing::{ModelsError, RemovedModel, StoreListing, VerifiedModel};
-use crate::domain::model_store::pulls::PullInfo;
+use bizra_domain::model_store::ModelName;
+use bizra_domain::model_store::listing::{ModelsError, RemovedModel, StoreListing, VerifiedModel};
+use bizra_domain::model_store::pulls::PullInfo;
+
 use crate::messages::requests::requests;
 
 requests! {

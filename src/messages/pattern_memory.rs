@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
-use crate::domain::federation::{ProposalError, RecordedProposal};
-use crate::domain::pattern::feedback::Opinion;
-use crate::domain::pattern::ledger::Learned;
-use crate::domain::pattern::view::{PatternFigures, Query, Similar};
-use crate::domain::pattern::{Lesson, Pattern, PatternError, PatternId, PatternRange, Remembered};
+use bizra_domain::federation::{ProposalError, RecordedProposal};
+use bizra_domain::pattern::feedback::Opinion;
+use bizra_domain::pattern::ledger::Learned;
+use bizra_domain::pattern::view::{PatternFigures, Query, Similar};
+use bizra_domain::pattern::{Lesson, Pattern, PatternError, PatternId, PatternRange, Remembered};
+
 use crate::messages::consensus::ConsensusError;
 use crate::messages::requests::requests;
 
 requests! {
     /// Requests to the pattern-memory actor.
     PatternMemoryMsg {
-        /// Learns at most [`BATCH_MAX`](crate::domain::pattern::BATCH_MAX) lessons, in order, each by
+        /// Learns at most [`BATCH_MAX`](bizra_domain::pattern::BATCH_MAX) lessons, in order, each by
         /// itself. What was learned is on disk when the answer comes.
         learn => Learn { lessons: Vec<Lesson> }
             -> Result<Vec<Result<Learned, PatternError>>, MemoryError>;

@@ -1,9 +1,10 @@
 //! What the preferences actor can be asked. It learns how people like to be answered.
 
-use crate::domain::preference::{
+use bizra_domain::preference::{
     Full, Observed, PreferenceChoice, PreferenceProfile, RenderedPreferences, Selection, Subject,
     SubjectPage,
 };
+
 use crate::messages::requests::requests;
 
 /// Why nothing was learned, forgotten or told.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// A part of what may be said, known also to those that may not name this module.
+pub use bizra_domain::fault::Fault;
+
 use crate::messages::addr::ActorName;
 use crate::messages::requests::requests;
-
-/// A part of what may be said, known also to those that may not name this module.
-pub use crate::domain::fault::Fault;
 
 /// Where a supervised actor stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use bizra_os::process::ProcessFigures;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -18,21 +19,6 @@ struct BuildLabels {
     version: &'static str,
     os: &'static str,
     arch: &'static str,
-}
-
-/// What the system tells of this process. What it does not tell is absent.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct ProcessFigures {
-    /// Time on the processors, in user and system mode.
-    pub cpu_seconds: Option<f64>,
-    /// Memory that is in use and not swapped out.
-    pub resident_bytes: Option<u64>,
-    /// Open file descriptors.
-    pub open_fds: Option<u64>,
-    /// The most there may be.
-    pub max_fds: Option<u64>,
-    /// When it started, in seconds since the Unix epoch.
-    pub start_time_seconds: Option<f64>,
 }
 
 /// What is known of the store.

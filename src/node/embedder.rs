@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use bizra_config::EmbeddingConfig;
+use bizra_domain::embedding::ngram::NgramEmbedder;
+use bizra_domain::embedding::{Embed, EmbedError, EmbedderId};
+use bizra_engine::embedding::ModelEmbedder;
 use tracing::info;
 
-use crate::adapters::embedding::ModelEmbedder;
-use crate::config::EmbeddingConfig;
-use crate::domain::embedding::ngram::NgramEmbedder;
-use crate::domain::embedding::{Embed, EmbedError, EmbedderId};
 use crate::metrics::Metrics;
 use crate::node::StartError;
 

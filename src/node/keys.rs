@@ -2,20 +2,18 @@
 
 use std::sync::Arc;
 
+use bizra_domain::passphrase::Passphrase;
+use bizra_proof::id::NodeId;
+use bizra_store::keystore::Keystore;
+use bizra_store::{Store, passphrase_file};
 use tracing::warn;
 
-use crate::adapters::keystore::Keystore;
-use crate::adapters::store::Store;
-use crate::config;
-use crate::domain::id::NodeId;
-use crate::domain::passphrase::Passphrase;
 use crate::node::StartError;
-use crate::passphrase_file;
 
 /// The keystore, unlocked and read, so that what is wrong with it is told before anything runs. A node whose
 /// store remembers an identity does not get another one because its keys are gone.
 pub(super) async fn open(
-    config: &config::NodeConfig,
+    config: &bizra_config::NodeConfig,
     passphrase: Option<Passphrase>,
     store: &Arc<Store>,
 ) -> Result<Arc<Keystore>, StartError> {

@@ -4,14 +4,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bizra_config::{AuthMode, Config};
+use bizra_domain::embedding::Embed;
+use bizra_store::address_file::AddressFile;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use crate::actors::http;
-use crate::address_file::AddressFile;
-use crate::config::{AuthMode, Config};
-use crate::domain::embedding::Embed;
 use crate::http::app::{App, AppParts};
 use crate::http::auth::{Auth, BearerToken};
 use crate::http::limits::HttpLimits;

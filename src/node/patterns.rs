@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::thread::available_parallelism;
 
+use bizra_config::Config;
+use bizra_domain::embedding::Embed;
+use bizra_domain::pattern::PatternBounds;
+use bizra_os::clock;
+use bizra_store::Store;
+
 use crate::actors::pattern_memory::{PatternService, PatternServiceParts};
-use crate::adapters::store::Store;
-use crate::clock;
-use crate::config::Config;
-use crate::domain::embedding::Embed;
-use crate::domain::pattern::PatternBounds;
 use crate::messages::event::Events;
 use crate::metrics::Metrics;
 

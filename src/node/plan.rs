@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
+
 use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
     agents, audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
     inference_router, ledger, models, pattern_memory, preferences,
 };
-use crate::config;
-use crate::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use crate::messages::addr::Addr;
 use crate::messages::event::Events;
 use crate::metrics::Metrics;
@@ -54,7 +54,7 @@ const ASIDE: usize = 32;
 /// Makes children by the rules of the configuration.
 #[derive(Debug)]
 pub(super) struct ChildPlanner<'c> {
-    config: &'c config::SupervisorConfig,
+    config: &'c bizra_config::SupervisorConfig,
     drain: Duration,
     metrics: &'c Metrics,
     events: &'c Events,
@@ -62,7 +62,7 @@ pub(super) struct ChildPlanner<'c> {
 
 impl<'c> ChildPlanner<'c> {
     pub(super) fn new(
-        config: &'c config::SupervisorConfig,
+        config: &'c bizra_config::SupervisorConfig,
         drain: Duration,
         metrics: &'c Metrics,
         events: &'c Events,

@@ -3,20 +3,21 @@
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
+use bizra_backends::model_server::configured::SetupError;
+use bizra_backends::models::ModelStoreError;
+use bizra_engine::embedding::ModelError;
+use bizra_proof::id::NodeId;
+use bizra_store::StoreError;
+use bizra_store::audit::AuditError;
+use bizra_store::keystore::KeystoreError;
+use bizra_store::lock::LockError;
+use bizra_store::passphrase_file::PassphraseFileError;
+use bizra_store::token_file::TokenError;
+
 use crate::actor::Failure;
-use crate::adapters::audit::AuditError;
 use crate::adapters::constitution_file::ConstitutionFileError;
-use crate::adapters::embedding::ModelError;
-use crate::adapters::keystore::KeystoreError;
-use crate::adapters::lock::LockError;
-use crate::adapters::model_server::configured::SetupError;
-use crate::adapters::models::ModelStoreError;
-use crate::adapters::store::StoreError;
-use crate::domain::id::NodeId;
 use crate::http::origin::OriginError;
 use crate::http::tls::TlsError;
-use crate::passphrase_file::PassphraseFileError;
-use crate::token_file::TokenError;
 
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bizra_domain::restart::ChildRules;
 use ractor::ActorCell;
 
 use crate::actor::{Actor, ActorRunner, Announce, ChildProcesses, Failure, Heartbeat};
-use crate::domain::restart::ChildRules;
 use crate::messages::addr::{ActorMessage, ActorName, Addr, Mail};
 use crate::messages::supervisor::{Fault, SupervisorMsg};
 use crate::metrics::Metrics;

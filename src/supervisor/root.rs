@@ -5,6 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::restart::{ChildRules, GroupOutcome};
 use ractor::{ActorCell, ActorProcessingErr};
 use tokio::sync::watch;
 
@@ -12,7 +13,6 @@ use super::child::{ChildCommand, Launch, Live};
 use super::child_cells::ChildCells;
 use super::{ChildSpec, InternalEvent, Myself, Supervisor, SupervisorSettings, note};
 use crate::actor::{Announce, Failure, Heartbeat};
-use crate::domain::restart::{ChildRules, GroupOutcome};
 use crate::messages::addr::{ActorName, Addr, Mail};
 use crate::messages::supervisor::{Fault, SupervisorMsg};
 use crate::metrics::Metrics;

@@ -1,11 +1,11 @@
 //! What can be asked of a supervisor: how its children stand, and to make one fail.
 
+use bizra_domain::restart::ChildState;
 use tracing::{info, warn};
 
 use super::child::ChildCommand;
 use super::{Myself, Supervisor, SupervisorState};
 use crate::actor::ChildProcesses;
-use crate::domain::restart::ChildState;
 use crate::messages::addr::{ActorMessage, Deadline, Delivery, Mail};
 use crate::messages::event::{ActorChange, ActorEvent, Event};
 use crate::messages::supervisor::{

@@ -1,5 +1,8 @@
 //! The names that OpenTelemetry has for what spans say: semantic conventions `http` and `gen_ai`.
 
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::{Generated, InferenceRequest};
+use bizra_domain::traceparent::TraceParent;
 use hyper::HeaderMap;
 use opentelemetry::trace::{
     SpanContext, SpanId, Status, TraceContextExt, TraceFlags, TraceId, TraceState,
@@ -10,9 +13,6 @@ use tracing::field::Empty;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use super::TARGET;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::{Generated, InferenceRequest};
-use crate::domain::traceparent::TraceParent;
 
 const TRACEPARENT: &str = "traceparent";
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::support::*;
 use bizra_omega::messages::addr::{CallError, Deadline};
 use bizra_omega::messages::supervisor::{ActorState, Fault};
 use futures_util::FutureExt;
+
+use crate::support::*;
 
 fn down() -> CallError {
     CallError::Down { actor: "fragile".into() }

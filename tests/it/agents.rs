@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bizra_omega::config::Config;
+use bizra_config::Config;
 use bizra_omega::node::{self, Node};
+use puppet::puppet;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::live::{self, Client, Process};
-use puppet::puppet;
 
 #[path = "../../crates/agents/tests/it/puppet.rs"]
 pub(crate) mod puppet;

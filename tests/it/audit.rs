@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::live::*;
 use serde_json::{Value, json};
+
+use crate::live::*;
 
 /// The records of the node, the last 1000.
 async fn records(data_dir: &Path) -> Vec<Value> {

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::live::*;
-use crate::support::random::Random;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::supervisor::{ActorInfo, ActorState, Fault};
 use bizra_omega::node::Node;
 use serde_json::{Value, json};
+
+use crate::live::*;
+use crate::support::random::Random;
 
 fn seed() -> u64 {
     let given = std::env::var("BIZRA_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok());

@@ -1,6 +1,5 @@
 //! Both programs from outside: exit codes, and what they say where nothing runs.
 
-mod help;
 mod hostile;
 mod log;
 mod running;
@@ -13,6 +12,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use crate::live::programs::BIZRA;
+
 /// Runs a program with no environment but `HOME`, and standard input closed.
 fn run(program: &str, home: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(program);
@@ -21,7 +22,7 @@ fn run(program: &str, home: &Path, args: &[&str]) -> Output {
 }
 
 fn bizra(home: &Path, args: &[&str]) -> (i32, String, String) {
-    told(run(env!("CARGO_BIN_EXE_bizra"), home, args))
+    told(run(BIZRA.as_str(), home, args))
 }
 
 fn bizra_api(home: &Path, args: &[&str]) -> (i32, String, String) {
@@ -168,7 +169,7 @@ fn an_envelope_is_checked_without_a_node() {
 
 /// As [`bizra`], with `input` as standard input.
 fn bizra_reading(home: &Path, args: &[&str], input: &[u8]) -> (i32, String, String) {
-    let mut child = Command::new(env!("CARGO_BIN_EXE_bizra"))
+    let mut child = Command::new(BIZRA.as_str())
         .args(args)
         .env_clear()
         .env("HOME", home)
@@ -228,7 +229,7 @@ fn a_reader_that_leaves_early_is_no_failure() {
     let file = home.path().join("large.json");
     let large = format!("{{\"payload\": \"{}\"}}", "x".repeat(500_000));
     std::fs::File::create(&file).unwrap().write_all(large.as_bytes()).unwrap();
-    let mut child = Command::new(env!("CARGO_BIN_EXE_bizra"))
+    let mut child = Command::new(BIZRA.as_str())
         .args(["envelope", "inspect", file.to_str().unwrap()])
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

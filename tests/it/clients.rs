@@ -1,11 +1,11 @@
 //! Clients that other people wrote, against a live node.
 
-use crate::live;
-use crate::python;
-use bizra_omega::config::{AuthMode, ModelServerConfig};
-use bizra_omega::domain::digest::domain_separated_digest;
+use bizra_config::{AuthMode, ModelServerConfig};
 use bizra_omega::node;
+use bizra_proof::digest::domain_separated_digest;
 use serde_json::{Value, json};
+
+use crate::{live, python};
 
 /// Longer than any run; a hanging client must not hang the tests.
 const PATIENCE: std::time::Duration = std::time::Duration::from_secs(300);

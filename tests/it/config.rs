@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use bizra_omega::config::{AuthMode, Config, Flags, LogFormat};
+use bizra_config::{AuthMode, Config, Flags, LogFormat};
 use toml::{Table, Value};
 
 const DOCUMENTED: &str = include_str!("../../config/node.toml");

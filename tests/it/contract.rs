@@ -1,10 +1,9 @@
 //! A live node held against its own document by schemathesis, with all its checks.
 
-use crate::live;
-use crate::python;
 use std::process::Stdio;
 
 use crate::live::Process;
+use crate::{live, python};
 
 /// Both the document and the node follow these, so that a text takes milliseconds. The hooks of
 /// schemathesis know the first.

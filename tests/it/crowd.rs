@@ -3,12 +3,13 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::live::*;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+
+use crate::live::*;
 
 /// Long enough for a loaded machine; nothing that works takes it.
 const PATIENCE: Duration = Duration::from_secs(60);

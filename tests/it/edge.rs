@@ -5,16 +5,16 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-use bizra_omega::adapters::edge::check::check;
-use bizra_omega::adapters::edge::demo::{DEMO, DEMO_NAME};
-use bizra_omega::adapters::edge::generate::{GenerateLimits, generate};
-use bizra_omega::adapters::edge::model::{EdgeModel, ModelSource, digest};
-use bizra_omega::domain::inference::conversation::{ChatTurn, Form, Role};
-use bizra_omega::domain::inference::fit::ClaimedAnswer;
-use bizra_omega::domain::inference::route::Complexity;
-use bizra_omega::domain::inference::{
+use bizra_domain::inference::conversation::{ChatTurn, Form, Role};
+use bizra_domain::inference::fit::ClaimedAnswer;
+use bizra_domain::inference::route::Complexity;
+use bizra_domain::inference::{
     BackendError, Blame, FinishReason, Generated, InferenceRequest, Sampling,
 };
+use bizra_engine::check::check;
+use bizra_engine::demo::{DEMO, DEMO_NAME};
+use bizra_engine::generate::{GenerateLimits, generate};
+use bizra_engine::model::{EdgeModel, ModelSource, digest};
 use candle_core::quantized::GgmlDType;
 use candle_core::quantized::gguf_file::Value;
 use proptest::prelude::*;

@@ -1,11 +1,12 @@
 //! A node inside another program, reached by its addresses alone.
 
-use crate::live;
-use bizra_omega::domain::identity::{Claim, KeyUse, Signed};
 use bizra_omega::messages::addr::{CallError, Deadline};
 use bizra_omega::messages::handles::Handles;
 use bizra_omega::node::{self, StartError};
+use bizra_proof::identity::{Claim, KeyUse, Signed};
 use bytes::Bytes;
+
+use crate::live;
 
 fn wait() -> Deadline {
     Deadline::after(30 * live::SECOND)

@@ -1,13 +1,13 @@
 //! all-MiniLM-L6-v2 in this process, held against values that another implementation gives, and served.
 
-use crate::live;
-use crate::python;
 use std::path::Path;
 
-use bizra_omega::adapters::embedding::ModelEmbedder;
-use bizra_omega::domain::embedding::Embed;
+use bizra_domain::embedding::Embed;
+use bizra_engine::embedding::ModelEmbedder;
 use bizra_omega::node::{self, StartError};
 use serde_json::{Value, json};
+
+use crate::{live, python};
 
 /// Texts with their vectors; the file says how they were made.
 const GOLDEN: &str = include_str!("golden/minilm.json");

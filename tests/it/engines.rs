@@ -4,16 +4,17 @@
 use std::fs;
 use std::path::Path;
 
+use bizra_backends::edge::catalogue::LocalModels;
+use bizra_config::Engine;
+use bizra_engine::model::ModelSource;
+use candle_core::quantized::gguf_file::Value;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
 use crate::live::{self, Client, SECOND, config};
 use crate::python;
 use crate::support::random::Random;
 use crate::support::tiny_gguf::{Tiny, tokens};
-use bizra_omega::adapters::edge::catalogue::LocalModels;
-use bizra_omega::adapters::edge::model::ModelSource;
-use bizra_omega::config::Engine;
-use candle_core::quantized::gguf_file::Value;
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
 
 /// Puts a model into the folder that a node reads.
 fn put(data_dir: &Path, name: &str, bytes: &[u8]) {

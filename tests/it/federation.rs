@@ -7,19 +7,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::*;
+use bizra_domain::consensus::Decisions;
+use bizra_domain::federation::{
+    Proposal, ProposalBounds, ProposalDraft, ProposalOutcome, ProposalRange, RecordedProposal,
+};
+use bizra_domain::gossip::NetworkView;
+use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::consensus::{self, ConsensusActor};
 use bizra_omega::actors::gossip;
 use bizra_omega::actors::identity::{self, IdentityActor};
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::consensus::Decisions;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::federation::{
-    Proposal, ProposalBounds, ProposalDraft, ProposalOutcome, ProposalRange, RecordedProposal,
-};
-use bizra_omega::domain::gossip::NetworkView;
-use bizra_omega::domain::identity::IdentityInfo;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, Reply};
 use bizra_omega::messages::consensus::{ConsensusError, ConsensusMsg};
@@ -30,6 +26,11 @@ use bizra_omega::messages::gossip::GossipMsg;
 use bizra_omega::messages::identity::IdentityMsg;
 use bizra_omega::messages::supervisor::Fault;
 use bizra_omega::supervisor::{ChildSpec, Root, SupervisorSettings};
+use bizra_proof::identity::IdentityInfo;
+use bizra_store::Store;
+use bizra_store::keystore::Keystore;
+
+use crate::support::*;
 
 const NOW_MS: i64 = 1_767_225_600_123;
 

@@ -4,21 +4,22 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::support::*;
+use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
+use bizra_gates::gate::{ContentFacts, GateInput, Receipt};
+use bizra_gates::profile::GateProfile;
+use bizra_gates::score::Score;
 use bizra_omega::actors::gate_chain::{self, GateChainActor};
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
-use bizra_omega::domain::gate::{ContentFacts, GateInput, Receipt};
-use bizra_omega::domain::identity::NodeKey;
-use bizra_omega::domain::profile::GateProfile;
-use bizra_omega::domain::reject::RejectCode;
-use bizra_omega::domain::score::Score;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, Reply};
 use bizra_omega::messages::gate_chain::{BATCH_MAX, GateChainMsg, ReloadError};
 use bizra_omega::messages::supervisor::Fault;
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::identity::NodeKey;
+use bizra_proof::reject::RejectCode;
+use bizra_store::Store;
 use proptest::prelude::*;
+
+use crate::support::*;
 
 /// A text with a key that nobody publishes by choice.
 const LEAK: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1hK1bbY8fdp\n\

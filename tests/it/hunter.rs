@@ -2,7 +2,8 @@
 
 use axum::routing::post;
 use axum::{Json, Router};
-use bizra_omega::{node, private_file};
+use bizra_omega::node;
+use bizra_os::private_file;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 

@@ -4,24 +4,25 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::support::*;
+use bizra_domain::passphrase::Passphrase;
 use bizra_omega::actors::identity::IdentityActor;
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::domain::id::NodeId;
-use bizra_omega::domain::identity::{
-    Claim, IdentityError, IdentityInfo, KeyUse, NodeKey, VerifyError, verify_claim,
-};
-use bizra_omega::domain::passphrase::Passphrase;
-use bizra_omega::domain::rotation::Rotation;
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::identity::IdentityMsg;
 use bizra_omega::messages::supervisor::Fault;
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{
+    Claim, IdentityError, IdentityInfo, KeyUse, NodeKey, VerifyError, verify_claim,
+};
+use bizra_proof::rotation::Rotation;
+use bizra_store::keystore::Keystore;
 use bytes::Bytes;
 use curve25519_dalek::constants::EIGHT_TORSION;
 use curve25519_dalek::edwards::CompressedEdwardsY;
 use proptest::prelude::*;
 use zeroize::Zeroizing;
+
+use crate::support::*;
 
 const AT_MS: i64 = 1_767_225_600_123;
 

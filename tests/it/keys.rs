@@ -5,8 +5,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use crate::live::*;
 use serde_json::Value;
+
+use crate::live::programs::BIZRA;
+use crate::live::*;
 
 /// A data directory, and files with passphrases beside it.
 struct Home {
@@ -36,7 +38,7 @@ impl Home {
 
     /// `bizra identity` over the data directory; `passphrase` names a file of this home.
     fn command(&self, passphrase: Option<&str>, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+        let mut command = Command::new(BIZRA.as_str());
         command.arg("identity").args(args).arg("--data-dir").arg(self.data());
         command.env_clear().env("HOME", self.dir.path()).stdin(Stdio::null());
         if let Some(name) = passphrase {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 mod table;
 
-use table::{BINDINGS, LAYERS, Layer, WORDS};
+use table::{LAYERS, Layer, WORDS};
 
 #[test]
 fn the_sources_keep_the_house_rules() {
@@ -26,17 +26,8 @@ fn the_sources_keep_the_house_rules() {
 
 /// Every Rust file of ours.
 fn sources(root: &Path) -> Vec<PathBuf> {
-    let dirs = [
-        "src",
-        "crates/domain/src",
-        "crates/agents",
-        "crates/kernels/src",
-        "tests",
-        "benches",
-        "bindings/python",
-        "tools/snr/src",
-        "xtask/src",
-    ];
+    let dirs =
+        ["src", "crates", "tests", "benches", "bindings/python", "tools/snr/src", "xtask/src"];
     let mut found = sources_in(dirs.map(|dir| root.join(dir)).into());
     // What maturin builds in its folder.
     found.retain(|path| !path.starts_with(root.join("bindings/python/target")));
@@ -78,12 +69,8 @@ fn check(name: &str, text: &str) -> Vec<String> {
         if !is_test && names_other_actor(name, code) {
             broken.push(format!(":{at}: must not use crate::actors of another actor"));
         }
-        if !is_test && names_other_adapter(name, code) {
-            broken
-                .push(format!(":{at}: must not use crate::adapters but keystore, lock and models"));
-        }
         if name.starts_with("src/") || name.starts_with("crates/") {
-            if code.contains(".expose_secret()") && !name.starts_with("src/adapters/keystore") {
+            if code.contains(".expose_secret()") && !name.starts_with("crates/store/src/keystore") {
                 broken.push(format!(":{at}: secret bytes are for the keystore alone"));
             }
             for (word, reason) in WORDS.iter().filter(|(word, _)| mentions(code, word)) {
@@ -177,23 +164,17 @@ fn a_call_cycle_is_found() {
 /// What the file must not use by the layer it is in.
 fn banned(name: &str) -> Vec<&'static str> {
     let path = name.strip_suffix(".rs").unwrap_or(name);
-    let path = match (path.strip_prefix("src/"), path.strip_prefix("crates/domain/src/")) {
-        (Some(path), _) => path,
-        (_, Some(path)) => &format!("domain/{path}"),
-        _ if path.starts_with(BINDINGS) => path,
-        _ => return Vec::new(),
-    };
     let is_in = |layer: &&Layer| {
         path == layer.at || path.strip_prefix(layer.at).is_some_and(|rest| rest.starts_with('/'))
     };
     let layer = LAYERS.iter().filter(is_in);
     let mut banned: Vec<&str> = layer.flat_map(|layer| layer.banned.iter().copied()).collect();
     // The one actor that serves HTTP.
-    if path.starts_with("actors/") && path != "actors/http" {
+    if path.starts_with("src/actors/") && path != "src/actors/http" {
         banned.push("crate::http");
     }
     // The one file of messages that stands on ractor, so that it could be replaced.
-    if path.starts_with("messages/") && path != "messages/addr" {
+    if path.starts_with("src/messages/") && path != "src/messages/addr" {
         banned.push("ractor");
     }
     banned
@@ -207,26 +188,6 @@ fn names_other_actor(name: &str, code: &str) -> bool {
         let rest = code[at + path.len()..].trim_start_matches("::");
         !rest.strip_prefix(own).is_some_and(|rest| rest.starts_with([':', ';', ' ']))
     })
-}
-
-/// Whether a command names an adapter other than the keys, the lock and the models: on those it works
-/// without a node, and whatever else it wants it asks the node for. A replay computes by itself, a backup
-/// copies the store, and the doctor looks at embedding models and model servers as a node does.
-fn names_other_adapter(name: &str, code: &str) -> bool {
-    name.starts_with("src/cli/")
-        && code.match_indices("crate::adapters").any(|(at, path)| {
-            let rest = code[at + path.len()..].trim_start_matches("::");
-            let is_replay = name == "src/cli/replay.rs" && rest.starts_with("edge::");
-            let is_doctor = name.starts_with("src/cli/doctor/")
-                && ["edge::", "embedding::", "model_server::"]
-                    .iter()
-                    .any(|own| rest.starts_with(own));
-            let is_own =
-                ["keystore::", "lock::", "models::"].iter().any(|own| rest.starts_with(own));
-            let is_backup = ["src/cli/backup.rs", "src/cli/error.rs"].contains(&name)
-                && rest.starts_with("store::");
-            !(is_replay || is_doctor || is_backup || is_own)
-        })
 }
 
 /// A manifest must leave panics to unwind: supervision rests on it.
@@ -261,8 +222,8 @@ fn mentions(code: &str, path: &str) -> bool {
 #[test]
 fn a_forbidden_import_is_reported_with_its_line() {
     for (name, line, rule) in [
-        ("crates/domain/src/id.rs", "    let t = std::time::Instant::now();", "Instant::now"),
-        ("crates/domain/src/gate/run.rs", "use std::fs;", "must not use std::fs"),
+        ("crates/proof/src/id.rs", "    let t = std::time::Instant::now();", "Instant::now"),
+        ("crates/gates/src/gate/run.rs", "use std::fs;", "must not use std::fs"),
         ("src/messages/addr.rs", "use crate::actors::http;", "must not use crate::actors"),
         ("src/supervisor/root.rs", "crate::actors::identity::NAME", "must not use crate::actors"),
         ("src/http/ws.rs", "    ractor::spawn()", "must not use ractor"),
@@ -279,9 +240,7 @@ fn a_forbidden_import_is_reported_with_its_line() {
             "use crate::actors::{http, identity};",
             "must not use crate::actors",
         ),
-        ("src/config/load.rs", "    std::env::var(\"X\")", "must not use std::env"),
-        ("src/cli/identity.rs", "use crate::adapters::store::Store;", "but keystore, lock"),
-        ("src/cli/identity.rs", "use crate::adapters::{keystore, store};", "but keystore"),
+        ("crates/config/src/load.rs", "    std::env::var(\"X\")", "must not use std::env"),
         ("src/actors/identity.rs", "    key.expose_secret()", "for the keystore alone"),
         ("bindings/python/src/id.rs", "use bizra_omega::actors::identity;", "bizra_omega::actors"),
         ("bindings/python/src/node/a.rs", "use bizra_omega::http::app;", "bizra_omega::http"),
@@ -297,19 +256,17 @@ fn a_forbidden_import_is_reported_with_its_line() {
 #[test]
 fn what_is_allowed_is_not_reported() {
     for (name, line) in [
-        ("src/messages/envelope.rs", "use crate::domain::score::Score; // as ractor would"),
+        ("src/messages/envelope.rs", "use bizra_gates::score::Score; // as ractor would"),
         ("src/messages/envelope.rs", "/// See crate::actors; ractor::time is not used."),
         ("src/messages/envelope.rs", "    let factor::new = operand;"),
         ("src/actors/identity.rs", "use crate::actor::Actor;"),
-        ("src/cli/identity.rs", "use crate::adapters::keystore::Keystore;"),
-        ("src/cli/identity.rs", "use crate::adapters::lock::DirLock;"),
-        ("src/adapters/keystore/files.rs", "    key.expose_secret()"),
+        ("crates/store/src/keystore/files.rs", "    key.expose_secret()"),
         ("src/actors/http.rs", "use crate::http::router;"),
         ("src/actors/backend/edge.rs", "use crate::actors::backend::Shared;"),
         ("src/messages/addr.rs", "use ractor::ActorRef;"),
-        ("bindings/python/src/id.rs", "use bizra_omega::domain::id;"),
+        ("bindings/python/src/id.rs", "use bizra_omega::proof::id;"),
         ("bindings/python/src/node/a.rs", "use bizra_omega::messages::addr::Addr;"),
-        ("crates/domain/src/gate.rs", "#[cfg(test)]\nuse std::fs;"),
+        ("crates/gates/src/gate.rs", "#[cfg(test)]\nuse std::fs;"),
         ("tests/it/addr.rs", "use ractor::Actor;"),
     ] {
         assert_eq!(check(name, line), Vec::<String>::new(), "{name}: {line}");

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bizra_omega::adapters::store::Store;
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::envelope::{EnvelopeId, LogRange};
+use bizra_config::AuthMode;
 use bizra_omega::http::router::{Class, routes};
 use bizra_omega::node::{self, Node};
+use bizra_proof::envelope::{EnvelopeId, LogRange};
+use bizra_store::Store;
 use futures_util::future::join_all;
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
@@ -36,7 +36,7 @@ async fn gateway(auth: AuthMode) -> Gateway {
 
 /// Budgets are renewed then.
 pub(crate) async fn not_at_midnight() {
-    let left_s = 86_400 - (bizra_omega::clock::shown_ms() / 1000 % 86_400) as u32;
+    let left_s = 86_400 - (bizra_os::clock::shown_ms() / 1000 % 86_400) as u32;
     if left_s < 120 {
         tokio::time::sleep(left_s * SECOND).await;
     }

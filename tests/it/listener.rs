@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use crate::live::*;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::Command;
+
+use crate::live::programs::BIZRA;
+use crate::live::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotated_token_counts_at_once_and_the_old_one_is_refused() {
@@ -14,7 +16,7 @@ async fn a_rotated_token_counts_at_once_and_the_old_one_is_refused() {
     // Without a node it is a matter of the file.
     let nowhere = [("BIZRA_HTTP__PORT", "9")];
     let offline = || async {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+        let mut command = Command::new(BIZRA.as_str());
         command.env_clear().env("BIZRA_DATA_DIR", folder.path()).envs(nowhere);
         told(command.args(["token", "rotate"]).output().await.unwrap())
     };
@@ -25,7 +27,7 @@ async fn a_rotated_token_counts_at_once_and_the_old_one_is_refused() {
     assert_ne!(token(), first);
 
     // Whoever holds the directory and cannot be asked keeps its token.
-    let lock = bizra_omega::adapters::lock::DirLock::acquire(folder.path()).unwrap();
+    let lock = bizra_store::lock::DirLock::acquire(folder.path()).unwrap();
     let (code, _, errors) = offline().await;
     assert!(code == 1 && errors.contains("is in use by"), "{errors}");
     drop(lock);
@@ -67,7 +69,7 @@ async fn a_rotated_token_counts_at_once_and_the_old_one_is_refused() {
 async fn where_loopback_is_trusted_rotating_still_needs_the_token() {
     let folder = tempfile::tempdir().unwrap();
     let mut config = config(folder.path());
-    config.auth.mode = bizra_omega::config::AuthMode::TrustLoopback;
+    config.auth.mode = bizra_config::AuthMode::TrustLoopback;
     let node = bizra_omega::node::start(config).await.unwrap();
     let anybody = Client::with_token(node.address(), "wrong");
     assert_eq!(anybody.post("/identity/sign", &json!({ "message": "x" })).await.0, 200);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
+use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 

@@ -1,24 +1,20 @@
 //! The edge backend with several models: which are listed, which are in memory, which make room.
 
-use crate::support;
-use crate::support::remote::next_text;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::support::tiny_gguf::{CONTEXT, Tiny};
-use crate::support::{SECOND, inject_fault, permanent, settings};
+use bizra_backends::edge::catalogue::LocalModels;
+use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::models::{ModelStore, ModelStoreError};
+use bizra_config::Speculation;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo, request};
+use bizra_domain::model_store::ModelName;
+use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_engine::demo::DEMO_NAME;
+use bizra_engine::generate::GenerateLimits;
+use bizra_engine::model::ModelSource;
 use bizra_omega::actors::backend::edge::{EdgeBackend, NAME, Setup};
-use bizra_omega::adapters::edge::catalogue::LocalModels;
-use bizra_omega::adapters::edge::demo::DEMO_NAME;
-use bizra_omega::adapters::edge::generate::GenerateLimits;
-use bizra_omega::adapters::edge::llama_server::LlamaServerSettings;
-use bizra_omega::adapters::edge::model::ModelSource;
-use bizra_omega::adapters::models::{ModelStore, ModelStoreError};
-use bizra_omega::config::Speculation;
-use bizra_omega::domain::inference::request::{self, RawRequest};
-use bizra_omega::domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo};
-use bizra_omega::domain::model_store::ModelName;
-use bizra_omega::domain::model_store::catalogue::ModelCatalogue;
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::messages::supervisor::Fault;
@@ -26,6 +22,11 @@ use bizra_omega::supervisor::{ChildSpec, Root};
 use candle_core::quantized::gguf_file::Value;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
+
+use crate::support;
+use crate::support::remote::next_text;
+use crate::support::tiny_gguf::{CONTEXT, Tiny};
+use crate::support::{SECOND, inject_fault, permanent, settings};
 
 /// A data directory with a folder of models.
 struct Folder(TempDir);
@@ -52,7 +53,7 @@ impl Folder {
 /// Bytes of the weights of one tiny model.
 fn weights() -> u64 {
     let bytes = Tiny::new("llama").bytes();
-    let header = bizra_omega::adapters::edge::gguf::GgufHeader::read(&*bytes, bytes.len() as u64);
+    let header = bizra_engine::gguf::GgufHeader::read(&*bytes, bytes.len() as u64);
     header.unwrap().tensors.values().map(|tensor| tensor.bytes).sum()
 }
 

@@ -4,19 +4,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::remote::{ask, models, next_text, raw, remote};
-use crate::support::{SECOND, inject_fault, until};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use bizra_omega::adapters::model_server::ServerKind;
-use bizra_omega::adapters::upstream::{Access, ServerWaits};
-use bizra_omega::domain::inference::conversation::{ChatTurn, Form};
-use bizra_omega::domain::inference::request::RawRequest;
-use bizra_omega::domain::inference::{BackendError, FinishReason};
+use bizra_backends::model_server::ServerKind;
+use bizra_backends::upstream::{Access, ServerWaits};
+use bizra_domain::inference::conversation::{ChatTurn, Form};
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::{BackendError, FinishReason};
 use bizra_omega::messages::addr::Addr;
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::messages::supervisor::Fault;
@@ -25,6 +23,9 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
+
+use crate::support::remote::{ask, models, next_text, raw, remote};
+use crate::support::{SECOND, inject_fault, until};
 
 const NAME: &str = "ollama";
 

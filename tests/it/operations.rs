@@ -111,7 +111,7 @@ async fn a_node_whose_keys_are_gone_does_not_become_another() {
 
 async fn backup(data_dir: &Path, to: &Path) -> (i32, String, String) {
     let passphrase = data_dir.join("passphrase");
-    bizra_omega::private_file::write(data_dir, "passphrase", b"correct horse").unwrap();
+    bizra_os::private_file::write(data_dir, "passphrase", b"correct horse").unwrap();
     let passphrase = passphrase.to_str().unwrap();
     bizra(data_dir, None, &["backup", to.to_str().unwrap(), "--passphrase-file", passphrase]).await
 }
@@ -240,9 +240,8 @@ async fn a_restore_that_was_cut_off_is_done_again() {
         }
         assert_eq!(code, 0, "{errors}");
         assert!(!parts.exists());
-        let store = bizra_omega::adapters::store::Store::open(&data_dir, 0).unwrap();
-        let id =
-            bizra_omega::domain::envelope::EnvelopeId::from_text(sealed["id"].as_str().unwrap());
+        let store = bizra_store::Store::open(&data_dir, 0).unwrap();
+        let id = bizra_proof::envelope::EnvelopeId::from_text(sealed["id"].as_str().unwrap());
         assert!(store.find_envelope(id.unwrap()).unwrap().is_some());
         assert!(data_dir.join("identities").exists());
     }
@@ -273,7 +272,7 @@ async fn a_torn_copy_is_recognised_when_it_starts() {
         bytes.extend(early.get(cut..).unwrap_or_default());
         bytes.resize(late.len(), 0);
         fs::write(copy.join("node.redb"), bytes).unwrap();
-        match bizra_omega::adapters::store::Store::open(&copy, 0) {
+        match bizra_store::Store::open(&copy, 0) {
             Ok(store) => assert!(store.copied_ms().is_some()),
             Err(error) => {
                 let text = error.to_string();
@@ -287,12 +286,12 @@ async fn a_torn_copy_is_recognised_when_it_starts() {
     let copy = torn.path().join("whole");
     fs::create_dir(&copy).unwrap();
     fs::copy(&store, copy.join("node.redb")).unwrap();
-    let copied = bizra_omega::adapters::store::Store::open(&copy, 0).unwrap();
+    let copied = bizra_store::Store::open(&copy, 0).unwrap();
     assert!(copied.copied_ms().is_some());
     // What was only moved is none.
     fs::rename(&store, copy.join("moved")).unwrap();
     fs::rename(copy.join("moved"), &store).unwrap();
-    let moved = bizra_omega::adapters::store::Store::open(folder.path(), 0).unwrap();
+    let moved = bizra_store::Store::open(folder.path(), 0).unwrap();
     assert_eq!(moved.copied_ms(), None);
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bizra_omega::config::Config;
+use bizra_config::Config;
 use bizra_omega::node;
 
 use crate::live::{self, SECOND};

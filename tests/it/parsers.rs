@@ -60,7 +60,7 @@ fn every_seed_is_answered() {
 
 #[test]
 fn the_seeds_of_envelopes_are_valid() {
-    use bizra_omega::domain::envelope::{Options, verify};
+    use bizra_proof::envelope::{Options, verify};
     for bytes in seeds("envelope") {
         let report = verify(&bytes, properties::NOW_MS, &Options::default());
         assert!(report.is_valid(), "{report:?}");

@@ -6,21 +6,21 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use bizra_omega::adapters::p2p::{P2pError, P2pNetwork};
-use bizra_omega::adapters::store::Store;
-use bizra_omega::clock;
-use bizra_omega::config::Config;
-use bizra_omega::domain::bytes::from_hex;
-use bizra_omega::domain::digest::Digest;
-use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId};
-use bizra_omega::domain::gossip::roster::{MemberCard, Roster, transport_key};
-use bizra_omega::domain::gossip::wire::{
+use bizra_config::Config;
+use bizra_domain::gossip::roster::{MemberCard, Roster, transport_key};
+use bizra_domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel, WORK, WorkPiece, WorkRequest,
 };
-use bizra_omega::domain::identity::{KeyUse, NodeKey};
-use bizra_omega::domain::inference::request::RawRequest;
-use bizra_omega::domain::ledger::{LOCAL, Posting, Usage, member_account};
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::ledger::{LOCAL, Posting, Usage, member_account};
 use bizra_omega::node::{self, Node};
+use bizra_os::clock;
+use bizra_p2p::{P2pError, P2pNetwork};
+use bizra_proof::bytes::from_hex;
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId};
+use bizra_proof::identity::{KeyUse, NodeKey};
+use bizra_store::Store;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

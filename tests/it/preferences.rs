@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use crate::support::{SECOND, inject_fault, permanent, root, settings, soon};
-use bizra_omega::actors::preferences::{self, PreferencesActor};
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::preference::{
+use bizra_domain::preference::{
     ChoiceKind, ChoiceSlot, Full, ObservationEffect, Observed, PAGE_MAX, PreferenceBounds,
     PreferenceChoice, PreferenceProfile, RenderedPreferences, Selection, Subject, SubjectPage,
 };
+use bizra_omega::actors::preferences::{self, PreferencesActor};
 use bizra_omega::messages::addr::{Addr, CallError, Reply};
 use bizra_omega::messages::preferences::{PreferencesError, PreferencesMsg};
 use bizra_omega::messages::supervisor::Fault;
 use bizra_omega::supervisor::{ChildSpec, Root, SupervisorSettings};
+use bizra_store::Store;
+
+use crate::support::{SECOND, inject_fault, permanent, root, settings, soon};
 
 struct Node {
     root: Root,

@@ -1,12 +1,14 @@
 //! The node as a process: killed at random, and told to stop under load.
 
-use crate::live;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::live::*;
 use serde_json::{Value, json};
+
+use crate::live;
+use crate::live::programs::BIZRA;
+use crate::live::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_a_kill() {
@@ -70,12 +72,12 @@ async fn what_was_acknowledged_survives_a_kill() {
         assert_eq!(again["code"], "RejectReplay", "{again}");
     }
     process.child.kill().await.unwrap();
-    let store = bizra_omega::adapters::store::Store::open(folder.path(), 0);
+    let store = bizra_store::Store::open(folder.path(), 0);
     let store = store.unwrap();
     for envelope in &sealed {
         let id = envelope["id"].as_str().unwrap().strip_prefix("pci_").unwrap();
-        let id = bizra_omega::domain::bytes::from_hex(id).unwrap();
-        let id = bizra_omega::domain::envelope::EnvelopeId(id);
+        let id = bizra_proof::bytes::from_hex(id).unwrap();
+        let id = bizra_proof::envelope::EnvelopeId(id);
         assert!(store.find_envelope(id).unwrap().is_some(), "{envelope} was lost");
     }
 }
@@ -142,7 +144,7 @@ async fn what_was_decided_survives_a_kill_and_heights_go_on_without_a_gap() {
     let records = records(&client).await;
     let mut heights = std::collections::BTreeSet::new();
     for record in &records {
-        let read = bizra_omega::domain::federation::RecordedProposal::from_json(record).unwrap();
+        let read = bizra_domain::federation::RecordedProposal::from_json(record).unwrap();
         read.verify().unwrap();
         assert!(heights.insert(read.height().unwrap()), "{record}");
     }
@@ -208,16 +210,16 @@ async fn a_sender_with_a_full_window_is_refused_and_others_are_not() {
     let mut process = Process::start(folder.path()).await;
     let (_, status) = process.client().get("/status").await;
     process.child.kill().await.unwrap();
-    let key = |hex: &Value| bizra_omega::domain::bytes::from_hex(hex.as_str().unwrap()).unwrap();
+    let key = |hex: &Value| bizra_proof::bytes::from_hex(hex.as_str().unwrap()).unwrap();
     let public_key: [u8; 32] = key(&status["public_key"]);
-    let store = bizra_omega::adapters::store::Store::open(folder.path(), 0).unwrap();
+    let store = bizra_store::Store::open(folder.path(), 0).unwrap();
     let store = std::sync::Arc::new(store);
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..10_000_u32 {
         let mut id = [0; 16];
         id[..4].copy_from_slice(&number.to_be_bytes());
-        let id = bizra_omega::domain::envelope::EnvelopeId(id);
-        let nonce = bizra_omega::domain::replay::Nonce { public_key, id };
+        let id = bizra_proof::envelope::EnvelopeId(id);
+        let nonce = bizra_proof::replay::Nonce { public_key, id };
         let store = std::sync::Arc::clone(&store);
         tasks.spawn(async move { store.record_nonce(nonce, [0; 32], i64::MAX, 0).await.unwrap() });
         while tasks.len() > 500 {
@@ -268,7 +270,7 @@ async fn the_command_line_finds_and_lists_what_was_made() {
     let process = Process::start(folder.path()).await;
     let url = format!("http://{}", process.address);
     let bizra = |args: &[&str]| {
-        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_bizra"));
+        let mut command = tokio::process::Command::new(BIZRA.as_str());
         command.args(["--url", &url, "--data-dir"]).arg(folder.path()).args(args).env_clear();
         async move {
             let output = command.output().await.unwrap();

@@ -5,31 +5,32 @@ mod log;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::support::*;
+use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::envelope::EnvelopeActor;
 use bizra_omega::actors::identity::IdentityActor;
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::bytes::from_hex;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::envelope::{
-    EnvelopeDraft, EnvelopeHead, EnvelopeId, Parent, SealError, SealedEnvelope, VerifyReport,
-};
-use bizra_omega::domain::id::NodeId;
-use bizra_omega::domain::identity::{
-    Claim, IdentityError, IdentityInfo, KeyUse, VerifyError, verify_claim,
-};
-use bizra_omega::domain::reject::RejectCode;
-use bizra_omega::domain::replay::ReplayLimits;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, Reply};
 use bizra_omega::messages::envelope::EnvelopeMsg;
 use bizra_omega::messages::identity::{BATCH_MAX, IdentityMsg};
 use bizra_omega::messages::supervisor::Fault;
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::bytes::from_hex;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::{
+    EnvelopeDraft, EnvelopeHead, EnvelopeId, Parent, SealError, SealedEnvelope, VerifyReport,
+};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{
+    Claim, IdentityError, IdentityInfo, KeyUse, VerifyError, verify_claim,
+};
+use bizra_proof::reject::RejectCode;
+use bizra_proof::replay::ReplayLimits;
+use bizra_store::Store;
+use bizra_store::keystore::Keystore;
 use bytes::Bytes;
 use serde_json::{Value, json};
+
+use crate::support::*;
 
 /// What the clock of the envelope actor shows when a draft is made.
 const NOW_MS: i64 = 1_767_225_600_123;
@@ -384,7 +385,7 @@ async fn near_a_full_disk_no_envelope_is_made_and_consuming_goes_on() {
     let desk = desk_over(noon, ReplayLimits::default(), store, dir).await;
     let refused = desk.create(&draft(1, json!(1))).await;
     assert!(matches!(refused, Err(SealError::Full(_))), "{refused:?}");
-    let key = bizra_omega::domain::identity::NodeKey::from_secret(&[9; 32]);
+    let key = bizra_proof::identity::NodeKey::from_secret(&[9; 32]);
     let unsigned = draft(1, json!(1)).prepare(key.public_key()).unwrap();
     let signed = key.sign(KeyUse::Envelope, unsigned.signing_bytes());
     let sealed = unsigned.finish(&signed).unwrap();

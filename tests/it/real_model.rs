@@ -7,16 +7,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::engines::{engines, send};
-use crate::live::{self, SECOND, config};
-use crate::python;
-use bizra_omega::adapters::edge::catalogue::LocalModels;
-use bizra_omega::adapters::edge::model::ModelSource;
-use bizra_omega::adapters::models::tuning::Tuning;
-use bizra_omega::config::{Config, Engine, Speculation};
+use bizra_backends::edge::catalogue::LocalModels;
+use bizra_backends::models::tuning::Tuning;
+use bizra_config::{Config, Engine, Speculation};
+use bizra_engine::model::ModelSource;
 use bizra_omega::node::Node;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+
+use crate::engines::{engines, send};
+use crate::live::programs::BIZRA;
+use crate::live::{self, SECOND, config};
+use crate::python;
 
 /// llama.cpp's server as a process of its own, ended with the test.
 struct LlamaCpp {
@@ -334,7 +336,7 @@ async fn a_public_model_answers_as_in_llama_cpp() {
 /// A node that runs models by the engine that `bizra engine install` brings, and that engine.
 async fn config_with_installed_engine(dir: &Path) -> (Config, Value) {
     // With the environment, which says where the package index is.
-    let mut install = tokio::process::Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut install = tokio::process::Command::new(BIZRA.as_str());
     install.args(["engine", "install", "--json"]).env("BIZRA_DATA_DIR", dir);
     let (code, said, errors) = live::told(install.output().await.unwrap());
     assert_eq!(code, 0, "{said}{errors}");

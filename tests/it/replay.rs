@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::{Value, json};
+
 use crate::live::{Client, bizra, config};
 use crate::support::tiny_gguf::Tiny;
-use serde_json::{Value, json};
 
 const PROMPT: &str = "The function returns";
 

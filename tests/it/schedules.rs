@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::support::random::Random;
-use crate::support::*;
+use bizra_domain::restart::{Backoff, GroupOutcome};
+use bizra_gates::constitution::Constitution;
+use bizra_gates::gate::GateInput;
+use bizra_gates::profile::GateProfile;
+use bizra_gates::score::Score;
 use bizra_omega::actors::gate_chain;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::gate::GateInput;
-use bizra_omega::domain::profile::GateProfile;
-use bizra_omega::domain::restart::{Backoff, GroupOutcome};
-use bizra_omega::domain::score::Score;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::gate_chain::GateChainMsg;
 use bizra_omega::messages::supervisor::{ActorState, Fault};
 use bizra_omega::supervisor::{ChildSpec, group};
+use bizra_store::Store;
+
+use crate::support::random::Random;
+use crate::support::*;
 
 const SCHEDULES: u64 = 250;
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::*;
-use bizra_omega::domain::restart::{ChildRules, GroupOutcome};
+use bizra_domain::restart::{ChildRules, GroupOutcome};
 use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::event::{ActorChange, Event, SubscriptionItem, Topic};
 use bizra_omega::messages::supervisor::{ActorState, Fault, InjectFaultError};
 use bizra_omega::supervisor::{Root, group};
+
+use crate::support::*;
 
 /// Three children `a`, `b`, `c`.
 async fn three() -> (Root, Vec<Addr<FragileMsg>>, Journal) {

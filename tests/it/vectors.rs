@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-use bizra_omega::domain::bytes::from_hex;
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::identity::{
+use bizra_proof::bytes::from_hex;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::identity::{
     Claim, KeyUse, NodeKey, PublicKey, Signature, verify_claim, verify_claims,
 };
-use bizra_omega::domain::json::{JsonProblem, canonical, parse};
+use bizra_proof::json::{JsonProblem, canonical, parse};
 use ed25519_dalek::{Signer, SigningKey};
 use serde_json::Value;
 

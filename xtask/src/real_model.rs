@@ -1,9 +1,8 @@
 //! The node with a public model, against llama.cpp's own server.
 
-use std::env;
-use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
+use std::{env, fs};
 
 use crate::program::{self, environment};
 use crate::{Step, run, say};

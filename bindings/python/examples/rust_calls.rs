@@ -4,14 +4,14 @@ use std::hint::black_box;
 use std::io::Write as _;
 use std::time::{Duration, Instant};
 
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::envelope::{EnvelopeDraft, EnvelopeId, Options, verify};
-use bizra_omega::domain::gate::{ContentType, GateInput, Surroundings, run};
-use bizra_omega::domain::identity::{Claim, KeyUse, NodeKey, verify_claim};
-use bizra_omega::domain::json::parse;
-use bizra_omega::domain::profile::GateProfile;
-use bizra_omega::domain::score::Score;
+use bizra_omega::gates::constitution::Constitution;
+use bizra_omega::gates::gate::{ContentType, GateInput, Surroundings, run};
+use bizra_omega::gates::profile::GateProfile;
+use bizra_omega::gates::score::Score;
+use bizra_omega::proof::digest::domain_separated_digest;
+use bizra_omega::proof::envelope::{EnvelopeDraft, EnvelopeId, Options, verify};
+use bizra_omega::proof::identity::{Claim, KeyUse, NodeKey, verify_claim};
+use bizra_omega::proof::json::parse;
 
 const TURNS: usize = 31;
 const TURN: Duration = Duration::from_millis(20);

@@ -1,7 +1,7 @@
 //! The constitution: thresholds and rules.
 
-use bizra_omega::domain::constitution as domain;
-use bizra_omega::domain::score::Score;
+use bizra_omega::gates::constitution as domain;
+use bizra_omega::gates::score::Score;
 use pyo3::prelude::*;
 use serde_json::json;
 

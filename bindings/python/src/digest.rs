@@ -1,6 +1,6 @@
 //! The digest of the protocol.
 
-use bizra_omega::domain::digest::domain_separated_digest as digest;
+use bizra_omega::proof::digest::domain_separated_digest as digest;
 use pyo3::prelude::*;
 
 use crate::error::{Result, apart, calmly};

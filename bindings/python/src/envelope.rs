@@ -1,12 +1,12 @@
 //! Envelopes: made and verified without a node.
 
-use bizra_omega::domain::bytes;
-use bizra_omega::domain::constitution;
-use bizra_omega::domain::envelope::{
+use bizra_omega::gates::constitution;
+use bizra_omega::proof::bytes;
+use bizra_omega::proof::envelope::{
     EnvelopeDraft, EnvelopeId, Options, Parent, SealError, SealedEnvelope, TTL_S_MAX, verify,
 };
-use bizra_omega::domain::identity::KeyUse;
-use bizra_omega::domain::json::{canonical, parse};
+use bizra_omega::proof::identity::KeyUse;
+use bizra_omega::proof::json::{canonical, parse};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use serde_json::Value;

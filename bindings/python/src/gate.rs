@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
-use bizra_omega::domain::constitution as domain;
-use bizra_omega::domain::gate::{
+use bizra_omega::gates::constitution as domain;
+use bizra_omega::gates::gate::{
     ContentFacts, ContentType, GateInput, Receipt, SOURCES_MAX, Surroundings, run,
 };
-use bizra_omega::domain::profile::GateProfile;
+use bizra_omega::gates::profile::GateProfile;
 use pyo3::prelude::*;
 
 use crate::constitution::Constitution;

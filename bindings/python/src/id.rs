@@ -2,7 +2,7 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-use bizra_omega::domain::id;
+use bizra_omega::proof::id;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedStr;
 

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use bizra_omega::domain::bytes;
-use bizra_omega::domain::identity::{KeyUse, NodeKey, PublicKey, Signature, Signed, VerifyError};
-use bizra_omega::private_file::{self, PrivateFileError};
+use bizra_omega::proof::bytes;
+use bizra_omega::proof::identity::{KeyUse, NodeKey, PublicKey, Signature, Signed, VerifyError};
+use bizra_os::private_file;
+use bizra_os::private_file::PrivateFileError;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;

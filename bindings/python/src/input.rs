@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use bizra_omega::domain::score::Score;
+use bizra_omega::gates::score::Score;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::pybacked::{PyBackedBytes, PyBackedStr};

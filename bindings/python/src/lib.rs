@@ -18,7 +18,7 @@ mod preference;
 mod verdict;
 mod verification;
 
-use bizra_omega::domain::constitution::Constitution;
+use bizra_omega::gates::constitution::Constitution;
 use pyo3::prelude::*;
 
 /// The least Ihsan score that the built-in constitution lets pass, 0 to 1.

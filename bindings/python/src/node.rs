@@ -11,8 +11,6 @@ use bizra_omega::engine_program;
 use pyo3::prelude::*;
 use serde_json::Value;
 
-use crate::error::{Error, Result, calmly};
-
 use self::call::{Answer, Call};
 use self::envelopes::EnvelopesPort;
 use self::federation::FederationPort;
@@ -25,6 +23,7 @@ use self::loops::Loops;
 use self::patterns::PatternsPort;
 use self::preferences::PreferencesPort;
 use self::running::Running;
+use crate::error::{Error, Result, calmly};
 
 mod actors;
 mod answers;

@@ -1,9 +1,9 @@
 //! What one gate said.
 
-use bizra_omega::domain::constitution::document::Enforcement;
-use bizra_omega::domain::gate::GateVerdict;
-use bizra_omega::domain::profile::Gate;
-use bizra_omega::domain::score::Score;
+use bizra_omega::gates::constitution::document::Enforcement;
+use bizra_omega::gates::gate::GateVerdict;
+use bizra_omega::gates::profile::Gate;
+use bizra_omega::gates::score::Score;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 

@@ -1,6 +1,6 @@
 //! What verification found.
 
-use bizra_omega::domain::envelope::VerifyReport;
+use bizra_omega::proof::envelope::VerifyReport;
 use pyo3::prelude::*;
 
 use crate::error::to_python;
@@ -38,7 +38,7 @@ impl Verification {
     /// The checks in order, up to the first that failed: (name, passed, detail or None).
     #[getter]
     fn checks(&self) -> Vec<(&'static str, bool, Option<String>)> {
-        let check = |check: &bizra_omega::domain::envelope::Check| {
+        let check = |check: &bizra_omega::proof::envelope::Check| {
             (check.check, check.passed, check.detail.clone())
         };
         self.0.checks.iter().map(check).collect()

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use bizra_domain::identity::{KeyUse, PublicKey, Signature};
-use bizra_domain::json::canonical;
+use bizra_proof::identity::{KeyUse, PublicKey, Signature};
+use bizra_proof::json::canonical;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
@@ -145,7 +145,7 @@ impl Permit {
         let Self { agent, name, code, grant, issued_ms, .. } = self;
         check_name(name)?;
         let invalid = |reason: String| AgentError::Invalid(format!("the permit: {reason}"));
-        bizra_domain::bytes::from_hex::<16>(agent).map_err(|error| invalid(error.to_string()))?;
+        bizra_proof::bytes::from_hex::<16>(agent).map_err(|error| invalid(error.to_string()))?;
         let names = grant.hosts.iter().chain(&grant.folders).map(|name| name.len() as u64 + 1);
         for (key, value, most) in [
             ("seconds", grant.seconds, SECONDS_MAX),

@@ -20,8 +20,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bizra_domain::envelope::PARENTS_MAX;
 use bizra_domain::inference::tools::Tool;
+use bizra_proof::envelope::PARENTS_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

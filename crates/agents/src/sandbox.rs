@@ -9,15 +9,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_domain::digest::domain_separated_digest;
-use bizra_domain::envelope::PARENTS_MAX;
+use bindings::bizra::agent as wit;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::PARENTS_MAX;
 use tokio::task::coop::consume_budget;
 use wasmtime::component::{Component, HasSelf, Linker};
 use wasmtime::{Config, Engine, ResourceLimiter, Store, Trap, ensure};
 
 use crate::agent::{Agent, AgentError, AgentLog, Event, Next, TEXT_BYTES_MAX, clip, entry_bytes};
 use crate::permit::{Grant, Usage};
-use bindings::bizra::agent as wit;
 
 #[expect(missing_docs, reason = "generated from the WIT file, which has the documentation")]
 pub(crate) mod bindings {

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use bizra_domain::chain::{Ballot, BallotStep, SignedBallot};
-use bizra_domain::digest::Digest;
-use bizra_domain::identity::{PublicKey, Signature};
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::{PublicKey, Signature};
 use malachite_types as types;
 use malachite_types::{NilOrVal, Round, SignedExtension, SignedMessage, VoteType};
 

@@ -14,11 +14,10 @@ mod replica;
 mod rounds;
 
 use bizra_domain::chain::{Ballot, Block, DecidedBlock, Equivocation, SignedBallot, Transaction};
-use bizra_domain::identity::PublicKey;
-use serde::{Deserialize, Serialize};
-
+use bizra_proof::identity::PublicKey;
 pub use replica::Replica;
 pub use rounds::WalEntry;
+use serde::{Deserialize, Serialize};
 
 /// What replicas say to each other. Any of it may be lost, repeated or late.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use bizra_domain::chain::{
     AHEAD_MS_MAX, Ballot, Block, ChainError, ChainState, CommitCertificate, DecidedBlock,
     Equivocation, Operation, SignedBallot, Transaction, quorum,
 };
-use bizra_domain::identity::{NodeKey, PublicKey};
+use bizra_proof::identity::{NodeKey, PublicKey};
 
 use crate::rounds::{Rounds, WalEntry, signed_in};
 use crate::{Effects, Moment, ReplicaMessage};

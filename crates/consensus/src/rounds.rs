@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bizra_domain::chain::{
     Ballot, BallotStep, Block, ChainState, Equivocation, SignedBallot, quorum,
 };
-use bizra_domain::digest::Digest;
-use bizra_domain::identity::{NodeKey, PublicKey};
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::{NodeKey, PublicKey};
 use malachite::r#gen::{CoResult, Gen};
 use malachite::{
     ConsensusMsg, Effect, Input, LivenessMsg, LocallyProposedValue, ProposedValue, Resume,

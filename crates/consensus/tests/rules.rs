@@ -10,11 +10,10 @@ use bizra_domain::chain::{
     Ballot, BallotStep, Block, ChainError, ChainState, CommitCertificate, DecidedBlock,
     Equivocation, Motion, Operation, SignedBallot, SignedGenesis, Transaction, Validator,
 };
-use bizra_domain::identity::{KeyUse, NodeKey};
-use bizra_domain::tlog::{Checkpoint, Tree, Witness, leaf_hash};
-use serde_json::{Value, json};
-
+use bizra_proof::identity::{KeyUse, NodeKey};
+use bizra_proof::tlog::{Checkpoint, Tree, Witness, leaf_hash};
 use common::{federation, something};
+use serde_json::{Value, json};
 
 struct Four {
     keys: Vec<Arc<NodeKey>>,

@@ -13,12 +13,11 @@ use std::sync::Arc;
 
 use bizra_consensus::{Moment, Replica, ReplicaMessage, WalEntry};
 use bizra_domain::chain::{Ballot, BallotStep, ChainState, DecidedBlock, fault_tolerance};
-use bizra_domain::digest::Digest;
-use bizra_domain::identity::{NodeKey, PublicKey};
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::{NodeKey, PublicKey};
+use common::{federation, something};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-
-use common::{federation, something};
 
 /// Until then everything goes wrong; afterwards only the liars go on.
 const HEALED_MS: u64 = 4000;

@@ -10,21 +10,19 @@ mod genesis;
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
-
-use crate::digest::Digest;
-use crate::envelope::timestamp_text;
-use crate::identity::{PublicKey, is_label};
-use crate::json;
-use crate::tlog::{Checkpoint, SignedCheckpoint, is_consistent};
-
 pub use ballot::{Ballot, BallotStep, Equivocation, SignedBallot};
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::timestamp_text;
+use bizra_proof::identity::{PublicKey, is_label};
+use bizra_proof::json;
+use bizra_proof::tlog::{Checkpoint, SignedCheckpoint, is_consistent};
 pub use block::{
     Block, BlockHeader, CommitCertificate, DecidedBlock, Motion, Operation, PatternOffer,
     Transaction,
 };
 pub use genesis::{ChainLimits, Genesis, GenesisError, SignedGenesis};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 /// How far the time of a block or a genesis document may be ahead of the clock of whoever signs it.
 pub const AHEAD_MS_MAX: i64 = 300_000;

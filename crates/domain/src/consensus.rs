@@ -18,14 +18,15 @@
 //! The signature is over `bizra-fed-vote-v1:` and the canonical form (RFC 8785) of all members but
 //! `votes`. Whoever trusts the validator can check a certificate with nothing but the certificate.
 
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::{timestamp_ms, timestamp_text};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{KeyUse, PublicKey, Signature};
+use bizra_proof::json;
+use bizra_proof::json::{INTEGER_MAX, JsonError};
 use serde_json::{Value, json};
 
-use crate::digest::Digest;
-use crate::envelope::{timestamp_ms, timestamp_text};
 use crate::federation::ProposalId;
-use crate::id::NodeId;
-use crate::identity::{KeyUse, PublicKey, Signature};
-use crate::json::{self, INTEGER_MAX, JsonError};
 
 /// What `type` says.
 pub const TYPE: &str = "bizra-decision-v1";
@@ -193,11 +194,11 @@ impl SignedDecision {
 
 #[cfg(test)]
 mod tests {
+    use bizra_proof::digest::domain_separated_digest;
+    use bizra_proof::identity::NodeKey;
     use proptest::prelude::*;
 
     use super::*;
-    use crate::digest::domain_separated_digest;
-    use crate::identity::NodeKey;
 
     const NOW_MS: i64 = 1_767_225_600_123;
 

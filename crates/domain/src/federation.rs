@@ -8,17 +8,17 @@ pub mod record;
 
 use std::fmt;
 
+use bizra_gates::harm;
+use bizra_gates::score::{Score, ScoreError};
+use bizra_proof::bytes::HexError;
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::id::NodeId;
+use bizra_proof::json::JsonError;
+use bizra_proof::{bytes, json};
 use serde_json::{Map, Value, json};
 
 pub use crate::federation::record::{ProposalOutcome, RecordError, RecordedProposal};
-
-use crate::bytes::{self, HexError};
-use crate::digest::{Digest, domain_separated_digest};
-use crate::harm;
-use crate::id::NodeId;
-use crate::json::{self, JsonError};
 use crate::name::is_plain;
-use crate::score::{Score, ScoreError};
 
 /// What `type` says in the canonical form.
 const TYPE: &str = "bizra-proposal-v1";

@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod affinity;
+pub mod answer;
 pub mod breaker;
 pub mod conversation;
 pub mod estimate;
@@ -26,13 +27,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bizra_proof::envelope::Parent;
 pub use error::{ABILITIES, BackendError, Blame, InferenceError, WaitStage};
-
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use crate::envelope::Parent;
 use crate::inference::conversation::{ChatTurn, Form, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsUse, TokenLogprobs};

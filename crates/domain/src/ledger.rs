@@ -8,14 +8,12 @@ mod receipt;
 
 use std::ops::{Add, AddAssign, Neg};
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-
-use crate::id::NodeId;
-
+use bizra_proof::id::NodeId;
 pub use budget::{Budgets, Demand, Denial, Reservation};
 pub use key::{AccessKey, KEY_PREFIX, KEYS_MAX, KeyError, KeyTerms};
 pub use receipt::UsageReceipt;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// The account of whoever asks without a key.
 pub const OWNER: &str = "owner";

@@ -1,43 +1,23 @@
-//! The rules of a node: pure functions and state machines, without clock, randomness, I/O or actors.
+//! The rules of a node beside proofs and gates: routing, budgets, restart policy, membership and
+//! pattern memory. Pure functions and state machines, without clock, randomness, I/O or actors.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
-pub mod attestation;
-pub mod audit;
-pub mod bytes;
 pub mod chain;
 pub mod consensus;
-pub mod constitution;
-pub mod digest;
 pub mod embedding;
-pub mod envelope;
-pub mod fate;
 pub mod fault;
 pub mod federation;
-pub mod gate;
 pub mod gossip;
 pub mod hardware;
-pub mod harm;
-pub mod id;
-pub mod identity;
-pub mod ihsan;
 pub mod inference;
-pub mod json;
 pub mod ledger;
 pub mod model_store;
 pub mod name;
 pub mod passphrase;
 pub mod pattern;
 pub mod preference;
-pub mod profile;
 pub mod rate;
-pub mod reject;
-pub mod replay;
 pub mod restart;
-pub mod rotation;
-pub mod score;
-pub mod snr;
 pub mod sse;
 pub mod text_stream;
-pub mod tlog;
 pub mod traceparent;
-pub mod trust;

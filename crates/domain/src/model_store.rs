@@ -11,10 +11,10 @@ pub mod transfer;
 
 use std::fmt;
 
+use bizra_proof::bytes;
+use bizra_proof::bytes::HexError;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
-
-use crate::bytes::{self, HexError};
 
 /// Characters of a name.
 const NAME_CHARS_MAX: usize = 64;

@@ -18,18 +18,16 @@ pub mod view;
 use std::fmt;
 use std::sync::Arc;
 
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::{bytes, json};
 use icu_normalizer::ComposingNormalizerBorrowed;
 use serde_json::json;
 
+use crate::embedding::EmbedderId;
+use crate::name::is_plain;
 pub use crate::pattern::confidence::Confidence;
 pub use crate::pattern::error::PatternError;
 pub use crate::pattern::record::{Elevation, Pattern, Signer};
-
-use crate::bytes;
-use crate::digest::domain_separated_digest;
-use crate::embedding::EmbedderId;
-use crate::json;
-use crate::name::is_plain;
 
 /// Before the digits of an id.
 const ID_PREFIX: &str = "pat_";

@@ -5,8 +5,9 @@
 //! and of the caller's text at most a few plain words between quotation marks. How sure the node is of
 //! a preference is in [`profile`], and how they are told to a model in [`render`].
 
-use crate::name::is_plain;
 use std::fmt::{self, Display, Formatter};
+
+use crate::name::is_plain;
 
 pub mod choice;
 pub mod profile;

@@ -15,7 +15,7 @@ pub enum ClientAddr {
     /// Whoever shows an API key, from anywhere: the first half of its digest.
     Key([u8; 16]),
     /// Another member of the federation, by the key of its transport.
-    Member(crate::id::NodeId),
+    Member(bizra_proof::id::NodeId),
     /// An agent of this node, by its name with spaces after it.
     Agent([u8; 24]),
 }

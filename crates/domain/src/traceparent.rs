@@ -1,6 +1,6 @@
 //! The header that names the trace a request belongs to (W3C Trace Context, level 1).
 
-use crate::bytes::from_hex;
+use bizra_proof::bytes::from_hex;
 
 /// The span that a request was made in, elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,11 @@ mod timeline;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-
 pub use detector::{Detector, DetectorRule};
+use serde::{Deserialize, Serialize};
 pub use signal::{FindingSeverity, Signal};
 pub use timeline::Symptom;
+use utoipa::ToSchema;
 
 /// Series of one signal, so that many keys or patterns take no room from the node's own.
 const SERIES_MAX: usize = 5000;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bizra_agents::place::{AgentRecord, Place};
 use bizra_agents::sandbox::{Completion, Host, HostAnswer};
+use bizra_domain::gossip::roster::transport_key;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::pattern::view::{Filter, Near, Query};
+use bizra_domain::pattern::{Lesson, PatternSource, PatternTags};
+use bizra_domain::rate::ClientAddr;
 
 use super::{CALL_WAIT, PlaceService, proof_of};
 use crate::actor::{Failure, run_blocking};
 use crate::adapters::texts;
-use crate::domain::gossip::roster::transport_key;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::pattern::view::{Filter, Near, Query};
-use crate::domain::pattern::{Lesson, PatternSource, PatternTags};
-use crate::domain::rate::ClientAddr;
 use crate::messages::addr::Deadline;
 
 /// Patterns that one recall gives.

@@ -7,12 +7,12 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
 use bizra_agents::place::{AgentReply, Changes, JournalRow, Place, PlaceRules};
 use bizra_agents::sandbox::Code;
+use bizra_config::AgentsConfig;
+use bizra_store::{RowBatch, RowTable, Store, StoreError};
 use tokio::sync::{Mutex, Notify, broadcast};
 
 use super::{TICK, unavailable};
 use crate::actor::{joined, run_blocking};
-use crate::adapters::store::{RowBatch, RowTable, Store, StoreError};
-use crate::config::AgentsConfig;
 
 /// Replies that a waiting sender may lag behind: one for each sender that there can be.
 const REPLIES_MAX: usize = 512;

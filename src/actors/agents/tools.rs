@@ -2,15 +2,15 @@
 
 use bizra_agents::agent::{AgentError, Event, ToolCall};
 use bizra_agents::place::Place;
+use bizra_domain::inference::tools::Tool;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::SealedEnvelope;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tracing::warn;
 
 use super::{NAME, PlaceService, proof_of};
-use crate::domain::digest::domain_separated_digest;
-use crate::domain::envelope::SealedEnvelope;
-use crate::domain::inference::tools::Tool;
 use crate::messages::agents::ToolResult;
 
 fn qualified(owner: &str, tools: &[Tool]) -> Vec<Tool> {

@@ -9,6 +9,9 @@ use bizra_agents::agent::{Agent, AgentError};
 use bizra_agents::permit::{Permit, is_signed};
 use bizra_agents::place::{AgentRecord, Changes, HOME, Place, Ticket};
 use bizra_agents::sandbox::{CODE_BYTES_MAX, Code, code_digest};
+use bizra_domain::gossip::roster::MemberCard;
+use bizra_p2p::{FrameStream, IncomingFrames, P2pError, P2pNetwork};
+use bizra_proof::id::NodeId;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -17,9 +20,6 @@ use tracing::{debug, warn};
 
 use super::{CALL_WAIT, NAME, PlaceService, TICK, now_ms, unavailable};
 use crate::actor::joined;
-use crate::adapters::p2p::{FrameStream, IncomingFrames, P2pError, P2pNetwork};
-use crate::domain::gossip::roster::MemberCard;
-use crate::domain::id::NodeId;
 
 const PROTOCOL: &str = "/bizra/agents/1";
 

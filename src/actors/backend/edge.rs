@@ -8,6 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
+use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::edge::process::EngineProcess;
+use bizra_backends::models::tuning::Tuning;
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
+use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
+};
+use bizra_engine::demo::DEMO_NOTE;
+use bizra_engine::generate::GenerateLimits;
+use bizra_engine::model::ModelSource;
+use bizra_os::{clock, machine};
 use jiff::Timestamp;
 use tokio::sync::{Semaphore, mpsc};
 use tracing::{info, warn};
@@ -15,24 +31,6 @@ use tracing::{info, warn};
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext};
 use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
 use crate::actors::backend::{Broken, NO_DECISIONS, Received, answer, begin, receive};
-use crate::adapters::edge::built_in::BuiltInEngine;
-use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels};
-use crate::adapters::edge::demo::DEMO_NOTE;
-use crate::adapters::edge::generate::GenerateLimits;
-use crate::adapters::edge::llama_server::LlamaServerSettings;
-use crate::adapters::edge::model::ModelSource;
-use crate::adapters::edge::process::EngineProcess;
-use crate::adapters::models::tuning::Tuning;
-use crate::adapters::upstream::ServerError;
-use crate::clock;
-use crate::config;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::fit::{AnswerFit, ClaimedAnswer};
-use crate::domain::inference::tools::AnswerFormat;
-use crate::domain::inference::{
-    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
-};
-use crate::machine;
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::event::Events;
@@ -98,7 +96,7 @@ impl EdgeBackend {
     }
 
     /// What the configuration asks for, with the models in `data_dir`.
-    pub fn from_config(config: &config::EdgeConfig, data_dir: PathBuf) -> Self {
+    pub fn from_config(config: &bizra_config::EdgeConfig, data_dir: PathBuf) -> Self {
         let memory_bytes = match config.memory_bytes {
             // The rest is for what requests remember, and for the rest of the machine.
             0 => {

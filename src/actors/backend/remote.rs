@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_backends::model_server::configured::{Configured, SetupError};
+use bizra_backends::model_server::{ModelServer, ServerKind};
+use bizra_backends::upstream::Description;
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::route::is_same_model;
+use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
+};
+use bizra_os::clock;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
 use crate::actors::backend::{Broken, NO_DECISIONS, answer, begin, receive};
-use crate::adapters::model_server::configured::{Configured, SetupError};
-use crate::adapters::model_server::{ModelServer, ServerKind};
-use crate::adapters::upstream::{Description, ServerError};
-use crate::clock;
-use crate::config;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::route::is_same_model;
-use crate::domain::inference::tools::AnswerFormat;
-use crate::domain::inference::{
-    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
-};
 use crate::messages::addr::Deadline;
 use crate::messages::backend::BackendMsg;
 
@@ -88,7 +88,9 @@ impl RemoteBackend {
     ///
     /// # Errors
     /// When the file with a key cannot be used, or an address is none.
-    pub fn all_from_config(config: &config::InferenceConfig) -> Result<Vec<Self>, SetupError> {
+    pub fn all_from_config(
+        config: &bizra_config::InferenceConfig,
+    ) -> Result<Vec<Self>, SetupError> {
         Configured::all(config).into_iter().map(Self::from_config).collect()
     }
 
@@ -98,8 +100,8 @@ impl RemoteBackend {
         let settings = RemoteSettings {
             name,
             tier: match config.tier {
-                config::ServerTier::Local => Tier::Local,
-                config::ServerTier::Pool => Tier::Pool,
+                bizra_config::ServerTier::Local => Tier::Local,
+                bizra_config::ServerTier::Pool => Tier::Pool,
             },
             model: config.model,
             parallel: config.parallel,

@@ -6,6 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_consensus::{Effects, Moment, Replica, ReplicaMessage};
+use bizra_domain::chain::{
+    Ballot, ChainState, DecidedBlock, Equivocation, Operation, SignedGenesis, Validator,
+    fault_tolerance,
+};
+use bizra_gates::constitution::document::Penalty;
+use bizra_gates::score::Score;
+use bizra_os::private_file;
+use bizra_p2p::membership::MemberView;
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::PublicKey;
+use bizra_store::{KeptChain, RowBatch, Store};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{info, warn};
@@ -13,19 +24,8 @@ use tracing::{info, warn};
 use crate::actor::{Failure, run_blocking};
 use crate::actors::consensus::links::{Arrival, ChainMessage, Links};
 use crate::actors::consensus::{ConsensusActor, NAME, Objection};
-use crate::adapters::p2p::membership::MemberView;
-use crate::adapters::store::{KeptChain, RowBatch, Store};
-use crate::domain::chain::{
-    Ballot, ChainState, DecidedBlock, Equivocation, Operation, SignedGenesis, Validator,
-    fault_tolerance,
-};
-use crate::domain::constitution::document::Penalty;
-use crate::domain::digest::Digest;
-use crate::domain::identity::PublicKey;
-use crate::domain::score::Score;
 use crate::messages::consensus::{ChainStatus, ConsensusError};
 use crate::messages::event::{ConsensusEvent, Event};
-use crate::private_file;
 
 mod status;
 mod witness;

@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::actors::consensus::driver::ChainOrder;
-use crate::actors::consensus::{ConsensusActor, unavailable};
-use crate::adapters::p2p::membership::MemberView;
-use crate::domain::chain::{
+use bizra_domain::chain::{
     AHEAD_MS_MAX, ChainLimits, Genesis, Motion, Operation, SignedGenesis, Validator, quorum,
 };
-use crate::domain::digest::Digest;
-use crate::domain::identity::KeyUse;
+use bizra_p2p::membership::MemberView;
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::KeyUse;
+
+use crate::actors::consensus::driver::ChainOrder;
+use crate::actors::consensus::{ConsensusActor, unavailable};
 use crate::messages::addr::Deadline;
 use crate::messages::consensus::{ChainStatus, ConsensusError, MotionRequest};
 

@@ -4,18 +4,18 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use bizra_consensus::ReplicaMessage;
+use bizra_domain::chain::SignedGenesis;
+use bizra_domain::gossip::roster::{MemberCard, transport_key};
+use bizra_p2p::membership::MemberView;
+use bizra_p2p::{FrameStream, P2pError, P2pNetwork};
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::PublicKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::actors::consensus::{ConsensusActor, Objection};
-use crate::adapters::p2p::membership::MemberView;
-use crate::adapters::p2p::{FrameStream, P2pError, P2pNetwork};
-use crate::domain::chain::SignedGenesis;
-use crate::domain::digest::Digest;
-use crate::domain::gossip::roster::{MemberCard, transport_key};
-use crate::domain::identity::PublicKey;
 
 /// Each frame is a list of [`Letter`]s and is acknowledged.
 const PROTOCOL: &str = "/bizra/consensus/1";

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::available_parallelism;
 
+use bizra_proof::envelope::VerifyReport;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use crate::actor::joined;
-use crate::domain::envelope::VerifyReport;
 
 struct VerifyBatch<F> {
     items: Vec<Bytes>,

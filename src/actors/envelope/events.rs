@@ -1,8 +1,9 @@
 //! Tells subscribers and metrics what becomes of envelopes.
 
+use bizra_proof::envelope::{EnvelopeId, SealError, SealedEnvelope, VerifyReport};
+use bizra_proof::reject::RejectCode;
+
 use crate::actors::envelope::EnvelopeService;
-use crate::domain::envelope::{EnvelopeId, SealError, SealedEnvelope, VerifyReport};
-use crate::domain::reject::RejectCode;
 use crate::messages::event::{EnvelopeEvent, Event};
 
 impl EnvelopeService {

@@ -1,8 +1,8 @@
 //! Looks up the parents of an envelope.
 
-use crate::adapters::store::{Store, StoreError};
-use crate::domain::envelope::{VerifiedEnvelope, VerifyReport};
-use crate::domain::reject::RejectCode;
+use bizra_proof::envelope::{VerifiedEnvelope, VerifyReport};
+use bizra_proof::reject::RejectCode;
+use bizra_store::{Store, StoreError};
 
 /// Adds the check of the parents, if there are any.
 pub(super) fn add_provenance(
@@ -22,7 +22,7 @@ pub(super) fn add_provenance(
 /// Looks the parents up among the envelopes that were made here, and those that were consumed here
 /// and have not expired. Any other stays unresolved, which is no fault; one that was made here with
 /// other content is a lie. Parents of parents were looked at when those were verified, so that one
-/// envelope costs at most [`PARENTS_MAX`](crate::domain::envelope::PARENTS_MAX) looks.
+/// envelope costs at most [`PARENTS_MAX`](bizra_proof::envelope::PARENTS_MAX) looks.
 fn resolve(store: &Store, verified: &VerifiedEnvelope) -> Result<String, (RejectCode, String)> {
     let internal = |error: StoreError| (RejectCode::RejectInternal, error.to_string());
     let mut unresolved = 0;

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::gossip::checks::{CheckBudget, CheckRecord, judge};
+use bizra_domain::gossip::{FederationError, Peer};
+use bizra_domain::inference::fit::AnswerFit;
+use bizra_domain::inference::{TEMPERATURE_DEFAULT, Tier};
+use bizra_os::clock;
+use bizra_p2p::link::ProvenAnswer;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::PublicKey;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::actors::gossip::NAME;
 use crate::actors::gossip::members::{Federation, OWN_WAIT, node_id, unavailable};
-use crate::adapters::p2p::link::ProvenAnswer;
-use crate::clock;
-use crate::domain::digest::domain_separated_digest;
-use crate::domain::gossip::checks::{CheckBudget, CheckRecord, judge};
-use crate::domain::gossip::{FederationError, Peer};
-use crate::domain::id::NodeId;
-use crate::domain::identity::PublicKey;
-use crate::domain::inference::fit::AnswerFit;
-use crate::domain::inference::{TEMPERATURE_DEFAULT, Tier};
 use crate::messages::addr::Deadline;
 use crate::messages::event::FederationEvent;
 

@@ -4,6 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bizra_domain::gossip::roster::{Member, MemberCard, Roster, RosterChange};
+use bizra_domain::gossip::wire::{Answer, MEMBERSHIP, PeerState, Question, SharedModel, WORK};
+use bizra_domain::gossip::{FederationError, PeerTrouble};
+use bizra_domain::inference::Tier;
+use bizra_gates::constitution::document::Penalty;
+use bizra_gates::score::Score;
+use bizra_os::clock;
+use bizra_p2p::link::{BadAnswer, PeerLink};
+use bizra_p2p::{FrameStream, P2pError, P2pNetwork, detour};
+use bizra_proof::identity::PublicKey;
 use futures_util::FutureExt as _;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
@@ -14,16 +24,6 @@ use crate::actors::gossip::members::{
     EXCHANGE_WAIT, Federation, OWN_WAIT, Sight, ask, node_id, unavailable,
 };
 use crate::actors::gossip::visitors::Visitors;
-use crate::adapters::p2p::link::{BadAnswer, PeerLink};
-use crate::adapters::p2p::{FrameStream, P2pError, P2pNetwork, detour};
-use crate::clock;
-use crate::domain::constitution::document::Penalty;
-use crate::domain::gossip::roster::{Member, MemberCard, Roster, RosterChange};
-use crate::domain::gossip::wire::{Answer, MEMBERSHIP, PeerState, Question, SharedModel, WORK};
-use crate::domain::gossip::{FederationError, PeerTrouble};
-use crate::domain::identity::PublicKey;
-use crate::domain::inference::Tier;
-use crate::domain::score::Score;
 use crate::messages::addr::Deadline;
 use crate::messages::event::FederationEvent;
 

@@ -1,11 +1,28 @@
 //! The members, and what changes them: invitations, joining, leaving, removal.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Mutex as StdMutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bizra_domain::gossip::checks::CheckRecord;
+use bizra_domain::gossip::roster::{
+    ADDRESSES_MAX, MemberCard, Roster, RosterChange, transport_key,
+};
+use bizra_domain::gossip::wire::{
+    Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel,
+};
+use bizra_domain::gossip::{
+    FederationError, GossipMode, MadeInvitation, NearbyNode, NetworkView, Peer, PeerTrouble,
+};
+use bizra_os::clock;
+use bizra_p2p::membership::MemberView;
+use bizra_p2p::{P2pError, P2pNetwork, multiaddress};
+use bizra_proof::bytes::{from_hex, to_hex};
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::{KeyUse, NodeKey};
+use bizra_store::KeptChain;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -14,24 +31,6 @@ use tracing::{info, warn};
 
 use crate::actor::Failure;
 use crate::actors::gossip::{GossipActor, NAME};
-use crate::adapters::p2p::membership::MemberView;
-use crate::adapters::p2p::{P2pError, P2pNetwork, multiaddress};
-use crate::adapters::store::KeptChain;
-use crate::clock;
-use crate::domain::bytes::{from_hex, to_hex};
-use crate::domain::digest::{Digest, domain_separated_digest};
-use crate::domain::gossip::checks::CheckRecord;
-use crate::domain::gossip::roster::{
-    ADDRESSES_MAX, MemberCard, Roster, RosterChange, transport_key,
-};
-use crate::domain::gossip::wire::{
-    Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel,
-};
-use crate::domain::gossip::{
-    FederationError, GossipMode, MadeInvitation, NearbyNode, NetworkView, Peer, PeerTrouble,
-};
-use crate::domain::id::NodeId;
-use crate::domain::identity::{KeyUse, NodeKey};
 use crate::messages::addr::Deadline;
 use crate::messages::event::{Event, FederationEvent};
 
@@ -671,7 +670,7 @@ pub(super) fn node_id(card: &MemberCard) -> String {
 fn machine_name(node_id: &NodeId) -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = name.trim();
-    if crate::domain::identity::is_label(name) { name.to_owned() } else { node_id.short() }
+    if bizra_proof::identity::is_label(name) { name.to_owned() } else { node_id.short() }
 }
 
 impl Sight {

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use bizra_domain::gossip::roster::{MemberCard, transport_key};
+use bizra_domain::gossip::wire::{Answer, Question};
+use bizra_domain::ledger::UsageReceipt;
+use bizra_p2p::P2pNetwork;
+use bizra_proof::identity::NodeKey;
+use bizra_store::Store;
+
 use crate::actors::gossip::members::{Federation, ask};
-use crate::adapters::p2p::P2pNetwork;
-use crate::adapters::store::Store;
-use crate::domain::gossip::roster::{MemberCard, transport_key};
-use crate::domain::gossip::wire::{Answer, Question};
-use crate::domain::identity::NodeKey;
-use crate::domain::ledger::UsageReceipt;
 
 impl Federation {
     fn transport_key(&self) -> Option<Arc<NodeKey>> {

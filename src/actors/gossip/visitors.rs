@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::rate::{BucketRule, Buckets};
 use tokio::time::Instant;
 
 use crate::actors::gossip::work::client;
-use crate::domain::rate::{BucketRule, Buckets};
 
 /// Streams of one node at once.
 const STREAMS_MAX: usize = 32;

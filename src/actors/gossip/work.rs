@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bizra_domain::gossip::roster::transport_key;
+use bizra_domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
+use bizra_domain::inference::{AnswerPiece, InferenceRequest};
+use bizra_domain::rate::ClientAddr;
+use bizra_p2p::FrameStream;
+use bizra_proof::bytes::from_hex;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::id::NodeId;
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
 use tracing::debug;
 
 use crate::actors::gossip::NAME;
 use crate::actors::gossip::members::{EXCHANGE_WAIT, Federation, OWN_WAIT};
-use crate::adapters::p2p::FrameStream;
-use crate::domain::bytes::from_hex;
-use crate::domain::digest::domain_separated_digest;
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::gossip::roster::transport_key;
-use crate::domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
-use crate::domain::id::NodeId;
-use crate::domain::inference::{AnswerPiece, InferenceRequest};
-use crate::domain::rate::ClientAddr;
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::Progress;
 

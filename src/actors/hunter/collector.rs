@@ -4,7 +4,11 @@ use std::collections::BTreeMap;
 use std::mem::{replace, take};
 use std::time::Duration;
 
+use bizra_domain::gossip::roster::transport_key;
+use bizra_domain::gossip::{NetworkView, Peer, PeerTrouble};
+use bizra_domain::ledger::member_account;
 use bizra_hunter::{Reading, Signal};
+use bizra_os::{clock, process};
 use futures_util::FutureExt as _;
 use tokio::task::unconstrained;
 use tokio::time::Instant;
@@ -12,11 +16,6 @@ use tokio::time::Instant;
 use crate::actor::run_blocking;
 use crate::actors::hunter::TOPICS;
 use crate::actors::hunter::scrape::{MetricSamples, label};
-use crate::adapters::process;
-use crate::clock;
-use crate::domain::gossip::roster::transport_key;
-use crate::domain::gossip::{NetworkView, Peer, PeerTrouble};
-use crate::domain::ledger::member_account;
 use crate::messages::addr::{Addr, Deadline};
 use crate::messages::consensus::{ChainStatus, ConsensusMsg};
 use crate::messages::event::{

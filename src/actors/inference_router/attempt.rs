@@ -4,20 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::inference::route::RouteStep;
+use bizra_domain::inference::{
+    AnswerPiece, Attempt, BackendError, Generated, InferenceError, InferenceRequest, Tier,
+    WaitStage, estimate,
+};
+use bizra_domain::ledger::{LOCAL, Usage};
+use bizra_os::clock;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{Instrument, debug};
 
 use crate::actors::inference_router::NAME;
 use crate::actors::inference_router::pool::{BackendPool, CallPermit, NotAdmitted};
-use crate::clock;
-use crate::domain::inference::estimate;
-use crate::domain::inference::route::RouteStep;
-use crate::domain::inference::{
-    AnswerPiece, Attempt, BackendError, Generated, InferenceError, InferenceRequest, Tier,
-    WaitStage,
-};
-use crate::domain::ledger::{LOCAL, Usage};
 use crate::messages::accounts::{Bill, TokenHold};
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::inference_router::Progress;

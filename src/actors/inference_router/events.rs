@@ -1,6 +1,7 @@
 //! Tells subscribers and metrics what becomes of a generation.
 
-use crate::domain::inference::InferenceError;
+use bizra_domain::inference::InferenceError;
+
 use crate::messages::event::{Event, Events, InferenceEvent};
 use crate::messages::inference_router::Answer;
 use crate::metrics::InferenceMeter;

@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use bizra_domain::inference::ModelInfo;
+use bizra_domain::inference::route::{Stock, find_model};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::actors::inference_router::{Backend, BackendAddr, peer};
-use crate::domain::inference::ModelInfo;
-use crate::domain::inference::route::{Stock, find_model};
 use crate::messages::addr::{CallError, Deadline};
 
 /// How long a backend may take to list its models: one that looks for its server takes two

@@ -4,17 +4,18 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bizra_domain::inference::InferenceError;
+use bizra_domain::inference::affinity::ConversationKey;
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_gates::constitution::document::Enforcement;
+use bizra_gates::gate::Receipt;
+use bizra_gates::gate::meaning::{MeaningReading, MeaningTerms, probability, requests};
+use bizra_proof::digest::{Digest, domain_separated_digest};
+
 use crate::actors::inference_router::attempt::Attempts;
 use crate::actors::inference_router::events::word;
 use crate::actors::inference_router::{InferenceRouterActor, STEP_WAIT};
-use crate::domain::constitution::document::Enforcement;
-use crate::domain::digest::{Digest, domain_separated_digest};
-use crate::domain::gate::Receipt;
-use crate::domain::gate::meaning::{MeaningReading, MeaningTerms, probability, requests};
-use crate::domain::inference::InferenceError;
-use crate::domain::inference::affinity::ConversationKey;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::request::{RawRequest, RequestLimits};
 use crate::messages::accounts::TokenHold;
 use crate::messages::addr::Deadline;
 

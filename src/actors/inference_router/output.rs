@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::domain::gate::{ContentFacts, GateInput};
-use crate::domain::ihsan::contract::Clause;
-use crate::domain::ihsan::{Resource, ResourceBudget};
-use crate::domain::inference::{Generated, InferenceRequest};
+use bizra_domain::inference::{Generated, InferenceRequest};
+use bizra_gates::gate::{ContentFacts, GateInput};
+use bizra_gates::ihsan::contract::Clause;
+use bizra_gates::ihsan::{Resource, ResourceBudget};
 
 /// An answer and how it came about.
 #[derive(Debug)]

@@ -4,28 +4,28 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
+use bizra_domain::gossip::wire::{SharedModel, WORK, WorkPiece, WorkRequest};
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::recorded::RecordedAnswer;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::ToolCall;
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, ModelInfo, Tier,
+    WaitStage,
+};
+use bizra_os::clock;
+use bizra_p2p::link::{BadAnswer, PeerLink, PeerPlace, ProvenAnswer};
+use bizra_p2p::{FrameStream, P2pError};
+use bizra_proof::envelope::{
+    EnvelopeId, Options, PAYLOAD_BYTES_MAX, Parent, VerifiedEnvelope, examine,
+};
+use bizra_proof::identity::PublicKey;
+use bizra_proof::json::canonical;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::actor::run_blocking;
 use crate::actors::inference_router::proof::asked;
-use crate::adapters::p2p::link::{BadAnswer, PeerLink, PeerPlace, ProvenAnswer};
-use crate::adapters::p2p::{FrameStream, P2pError};
-use crate::clock;
-use crate::domain::envelope::{
-    EnvelopeId, Options, PAYLOAD_BYTES_MAX, Parent, VerifiedEnvelope, examine,
-};
-use crate::domain::gossip::wire::{SharedModel, WORK, WorkPiece, WorkRequest};
-use crate::domain::identity::PublicKey;
-use crate::domain::inference::conversation::Form;
-use crate::domain::inference::recorded::RecordedAnswer;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::ToolCall;
-use crate::domain::inference::{
-    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, ModelInfo, Tier,
-    WaitStage,
-};
-use crate::domain::json::canonical;
 use crate::messages::addr::Deadline;
 
 /// Another node is given up in the middle of an answer when it was away at so many looks in a row. One that is only
@@ -290,12 +290,12 @@ fn generated(
 
 #[cfg(test)]
 mod tests {
+    use bizra_proof::digest::Digest;
+    use bizra_proof::envelope::EnvelopeDraft;
+    use bizra_proof::identity::{KeyUse, NodeKey};
     use serde_json::json;
 
     use super::*;
-    use crate::domain::digest::Digest;
-    use crate::domain::envelope::EnvelopeDraft;
-    use crate::domain::identity::{KeyUse, NodeKey};
 
     const ID: EnvelopeId = EnvelopeId([7; 16]);
 

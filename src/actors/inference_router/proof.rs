@@ -1,17 +1,16 @@
 //! What an answer's envelope says.
 
+use bizra_domain::inference::conversation::{Form, Role};
+use bizra_domain::inference::logprobs::logprobs_digest;
+use bizra_domain::inference::tools::ToolCall;
+use bizra_domain::inference::{Attempt, Generated, InferenceError, InferenceRequest, Tier};
+use bizra_gates::gate::Receipt;
+use bizra_os::clock;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId};
+use bizra_proof::json::JsonText;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
-
-use crate::clock;
-use crate::domain::digest::domain_separated_digest;
-use crate::domain::envelope::{EnvelopeDraft, EnvelopeId};
-use crate::domain::gate::Receipt;
-use crate::domain::inference::conversation::{Form, Role};
-use crate::domain::inference::logprobs::logprobs_digest;
-use crate::domain::inference::tools::ToolCall;
-use crate::domain::inference::{Attempt, Generated, InferenceError, InferenceRequest, Tier};
-use crate::domain::json::JsonText;
 
 /// An answer is checked when it comes or never; an hour is the longest an envelope lives.
 const TTL_S: u32 = 3600;
@@ -128,12 +127,12 @@ const FORM: &str = "form";
 
 /// The hash of the tools that the model was told of ([`ToolUse::digest`]); absent if there were none.
 ///
-/// [`ToolUse::digest`]: crate::domain::inference::tools::ToolUse::digest
+/// [`ToolUse::digest`]: bizra_domain::inference::tools::ToolUse::digest
 const TOOLS_HASH: &str = "tools_hash";
 
 /// The hash of the form that the answer must have ([`AnswerFormat::digest`]); absent if it is free.
 ///
-/// [`AnswerFormat::digest`]: crate::domain::inference::tools::AnswerFormat::digest
+/// [`AnswerFormat::digest`]: bizra_domain::inference::tools::AnswerFormat::digest
 const FORMAT_HASH: &str = "format_hash";
 
 /// Who says the prompt: `assistant` if the answer continues it, `system` for instructions, `tool` for a
@@ -210,9 +209,10 @@ fn attempt(attempt: &Attempt) -> Value {
 mod tests {
     use std::collections::BTreeSet;
 
+    use bizra_domain::inference::conversation::ChatTurn;
+    use bizra_domain::inference::request::{RawRequest, RequestLimits};
+
     use super::*;
-    use crate::domain::inference::conversation::ChatTurn;
-    use crate::domain::inference::request::{RawRequest, RequestLimits};
 
     fn recorded(raw: RawRequest) -> Value {
         let raw = RawRequest { prompt: "why?".into(), ..raw };

@@ -1,9 +1,10 @@
 //! What is asked of the ledger, and how each is answered once it is on disk.
 
-use crate::domain::federation::ProposalId;
-use crate::domain::pattern::feedback::Opinion;
-use crate::domain::pattern::ledger::{Learned, Learning, Ledger};
-use crate::domain::pattern::{Elevation, Lesson, PatternError, PatternId};
+use bizra_domain::federation::ProposalId;
+use bizra_domain::pattern::feedback::Opinion;
+use bizra_domain::pattern::ledger::{Learned, Learning, Ledger};
+use bizra_domain::pattern::{Elevation, Lesson, PatternError, PatternId};
+
 use crate::messages::addr::Reply;
 use crate::messages::event::{Event, Events, PatternEvent};
 use crate::messages::pattern_memory::{Changed, MemoryError};

@@ -12,20 +12,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
+use bizra_domain::embedding::{Embed, EmbedError};
+use bizra_domain::federation::ProposalId;
+use bizra_domain::pattern::ledger::Ledger;
+use bizra_domain::pattern::view::{Near, PatternFigures, PatternView, Query};
+use bizra_domain::pattern::{
+    BATCH_MAX, Lesson, PatternBounds, PatternId, PatternRange, Position, Remembered,
+};
+use bizra_store::{LoadedPatterns, PatternBatch, Store, StoreError, Written};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::job::{JobOutcome, PatternJob, apply_all};
 use crate::actor::{joined, run_blocking};
-use crate::adapters::store::{LoadedPatterns, PatternBatch, Store, StoreError, Written};
-use crate::domain::embedding::{Embed, EmbedError};
-use crate::domain::federation::ProposalId;
-use crate::domain::pattern::ledger::Ledger;
-use crate::domain::pattern::view::{Near, PatternFigures, PatternView, Query};
-use crate::domain::pattern::{
-    BATCH_MAX, Lesson, PatternBounds, PatternId, PatternRange, Position, Remembered,
-};
 use crate::messages::event::Events;
 use crate::messages::pattern_memory::{MemoryError, Recalled};
 use crate::metrics::PatternMeter;
@@ -48,7 +48,7 @@ pub struct PatternServiceParts {
     pub bounds: PatternBounds,
     /// Searches and embeddings that are computed at once.
     pub computing_max: usize,
-    /// The wall clock, in milliseconds since the Unix epoch: [`crate::clock::now_ms`] outside tests.
+    /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Where it tells of patterns.
     pub events: Events,

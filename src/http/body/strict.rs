@@ -1,12 +1,11 @@
 //! JSON as a source of requests, stricter and truer than serde's own reading of it: a struct is an
 //! object and no array of its fields, and a whole number is an integer however it is written.
 
+use bizra_proof::json::INTEGER_MAX;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
-
-use crate::domain::json::INTEGER_MAX;
 
 /// A value that is read so.
 #[derive(Debug)]

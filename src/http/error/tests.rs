@@ -1,7 +1,8 @@
 //! Every error as the caller reads it.
 
+use bizra_proof::id::NodeId;
+
 use super::*;
-use crate::domain::id::NodeId;
 use crate::messages::addr::ActorName;
 use crate::messages::supervisor::ActorState;
 

@@ -4,11 +4,11 @@
 //! ended, with all log probabilities if they were asked for and with the proof in `bizra`, then the usage if it was
 //! asked for, then `[DONE]`. Chunks name the model that was asked for until a backend has taken it up.
 
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::json::JsonText;
 use crate::http::error::ApiError;
 use crate::http::error_shape;
 use crate::http::generation::{Finished, ResponseEncoder, event};

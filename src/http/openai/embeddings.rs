@@ -8,15 +8,15 @@ use axum::Json;
 use axum::extract::State;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bizra_domain::embedding::{Embed, EmbedError, EmbedderId};
+use bizra_domain::ledger::{Demand, LOCAL, Usage};
+use bizra_domain::rate::ClientAddr;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::timeout_at;
 use utoipa::ToSchema;
 
-use crate::domain::embedding::{Embed, EmbedError, EmbedderId};
-use crate::domain::ledger::{Demand, LOCAL, Usage};
-use crate::domain::rate::ClientAddr;
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::Body;
 use crate::http::error::{ApiError, invalid_at};

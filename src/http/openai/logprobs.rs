@@ -1,11 +1,11 @@
 //! Log probabilities as OpenAI's clients ask for them and read them.
 
+use bizra_domain::inference::logprobs::{TokenLogprobs, token_text};
+use bizra_domain::inference::request::RawRequest;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::domain::inference::logprobs::{TokenLogprobs, token_text};
-use crate::domain::inference::request::RawRequest;
 use crate::http::body::read_as;
 use crate::http::error::{ApiError, invalid_field};
 

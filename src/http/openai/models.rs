@@ -6,14 +6,14 @@ use std::collections::HashSet;
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
+use bizra_domain::embedding::EmbedderId;
+use bizra_domain::inference::ModelInfo;
+use bizra_domain::inference::route::{find_model, is_same_model};
+use bizra_proof::envelope::timestamp_text;
 use hyper::StatusCode;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::domain::embedding::EmbedderId;
-use crate::domain::envelope::timestamp_text;
-use crate::domain::inference::ModelInfo;
-use crate::domain::inference::route::{find_model, is_same_model};
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::inference;

@@ -1,10 +1,10 @@
 //! What OpenAI's clients say beside what was said and how to answer it.
 
+use bizra_domain::inference::request::RawRequest;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::domain::inference::request::RawRequest;
 use crate::http::body::read_as;
 use crate::http::error::{ApiError, invalid_at};
 use crate::http::generation::Asked;

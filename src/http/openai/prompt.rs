@@ -1,13 +1,13 @@
 //! Conversations and texts as OpenAI's clients send them.
 
+use bizra_domain::inference::conversation::{ChatTurn, Form, Role};
+use bizra_domain::inference::image::Image;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::ToolCall;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::domain::inference::conversation::{ChatTurn, Form, Role};
-use crate::domain::inference::image::Image;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::ToolCall;
 use crate::http::body::read_as;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::openai::logprobs::{ChatLogprobs, TextLogprobs};

@@ -4,17 +4,17 @@
 //! they are told otherwise.
 
 use axum::response::Response;
+use bizra_domain::inference::FinishReason;
+use bizra_domain::inference::conversation::{ChatTurn, Role};
+use bizra_domain::inference::logprobs::TokenLogprobs;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::inference::FinishReason;
-use crate::domain::inference::conversation::{ChatTurn, Role};
-use crate::domain::inference::logprobs::TokenLogprobs;
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::{AnswerFormat, Tool, ToolCall};
-use crate::domain::json::JsonText;
 use crate::http::body::{Body, read_as};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::error_shape;
@@ -607,8 +607,9 @@ impl ResponseEncoder for ResponsesEncoder {
 
 #[cfg(test)]
 mod tests {
+    use bizra_domain::inference::tools::ToolChoice;
+
     use super::*;
-    use crate::domain::inference::tools::ToolChoice;
 
     fn asked(body: Value) -> Result<RawRequest, String> {
         let how = GenerationParameters::read(&body, &READ_HERE);

@@ -1,16 +1,16 @@
 //! Answers as OpenAI's clients read them, with the proof in the vendor field `bizra`.
 
+use bizra_domain::inference::FinishReason;
+use bizra_domain::inference::logprobs::TokenLogprobs;
+use bizra_domain::inference::tools::ToolCall;
+use bizra_gates::gate::{GateVerdict, Receipt};
+use bizra_os::clock;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
 use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::clock;
-use crate::domain::envelope::EnvelopeId;
-use crate::domain::gate::{GateVerdict, Receipt};
-use crate::domain::inference::FinishReason;
-use crate::domain::inference::logprobs::TokenLogprobs;
-use crate::domain::inference::tools::ToolCall;
-use crate::domain::json::JsonText;
 use crate::http::generation::Finished;
 use crate::http::inference::{GeneratedAnswer, Tried};
 use crate::http::openai::logprobs::{of_chat, of_text};

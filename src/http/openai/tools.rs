@@ -1,11 +1,11 @@
 //! Tools as OpenAI's clients describe them, and calls of them.
 
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::{Tool, ToolCall, ToolChoice};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::domain::inference::request::RawRequest;
-use crate::domain::inference::tools::{Tool, ToolCall, ToolChoice};
 use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::openapi::forms::AnyJson;
 

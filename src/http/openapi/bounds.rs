@@ -4,10 +4,12 @@
 //! other attributes take nothing but literals: `extensions(("maxLength" = json!(CONTENT_BYTES_MAX)))`.
 //! A list would hand it on to its items.
 
+use bizra_domain::inference::TEMPERATURE_DEFAULT;
+use bizra_domain::{federation, pattern, preference};
+use bizra_gates::gate;
+use bizra_proof::envelope;
 use serde_json::{Value, json};
 
-use crate::domain::inference::TEMPERATURE_DEFAULT;
-use crate::domain::{envelope, federation, gate, pattern, preference};
 use crate::http::limits::HttpLimits;
 use crate::http::page::PAGE_DEFAULT;
 

@@ -1,11 +1,10 @@
 //! Which values go with which type of preference, from where they are enforced.
 
-use serde_json::{Value, json};
-
-use crate::domain::preference::choice::{
+use bizra_domain::preference::choice::{
     NAME_CHARS_MAX, NOTE_CHARS_MAX, RESPONSE, VocabularyEntry, WORDS_MAX,
 };
-use crate::domain::preference::{ChoiceKind, choice};
+use bizra_domain::preference::{ChoiceKind, choice};
+use serde_json::{Value, json};
 
 /// Says of an observation, and of what is forgotten, that its type decides over key and value.
 pub(super) fn set(document: &mut Value) {

@@ -4,6 +4,17 @@
 
 use std::borrow::Cow;
 
+use bizra_domain::embedding::TEXT_BYTES_MAX;
+use bizra_domain::federation::VALUE_MAX;
+use bizra_domain::inference::request::{
+    EFFORTS, LOGIT_BIASES_MAX, STOP_CHARS_MAX, STOP_STRINGS_MAX,
+};
+use bizra_domain::inference::{FinishReason, Tier};
+use bizra_domain::pattern::{SOURCE_CHARS_MAX, TAG_CHARS_MAX};
+use bizra_domain::preference::{ChoiceKind, ObservationEffect, SUBJECT_CHARS_MAX};
+use bizra_proof::identity::LABEL_CHARS_MAX;
+use bizra_proof::json::INTEGER_MAX;
+use bizra_proof::reject::RejectCode;
 use serde_json::{Value, json};
 use utoipa::openapi::schema::{
     AdditionalProperties, AnyOfBuilder, Schema, SchemaFormat, SchemaType, Type,
@@ -11,17 +22,6 @@ use utoipa::openapi::schema::{
 use utoipa::openapi::{ArrayBuilder, KnownFormat, ObjectBuilder, Ref, RefOr};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::domain::embedding::TEXT_BYTES_MAX;
-use crate::domain::federation::VALUE_MAX;
-use crate::domain::identity::LABEL_CHARS_MAX;
-use crate::domain::inference::request::{
-    EFFORTS, LOGIT_BIASES_MAX, STOP_CHARS_MAX, STOP_STRINGS_MAX,
-};
-use crate::domain::inference::{FinishReason, Tier};
-use crate::domain::json::INTEGER_MAX;
-use crate::domain::pattern::{SOURCE_CHARS_MAX, TAG_CHARS_MAX};
-use crate::domain::preference::{ChoiceKind, ObservationEffect, SUBJECT_CHARS_MAX};
-use crate::domain::reject::RejectCode;
 use crate::http::openai::embeddings::INPUTS_MAX;
 use crate::http::{docs, request_id, ui};
 use crate::messages::supervisor::{ActorState, Fault};

@@ -1,10 +1,10 @@
 //! Shapes of proposals and their certificates, which the domain writes as JSON; as `shapes` are.
 #![expect(dead_code, reason = "these describe values that are made elsewhere")]
 
+use bizra_domain::gossip::GossipMode;
+use bizra_gates::score::Score;
 use utoipa::ToSchema;
 
-use crate::domain::gossip::GossipMode;
-use crate::domain::score::Score;
 use crate::http::openapi::forms::{
     DigestHex, EmbeddingNumber, NodeIdHex, ProposalIdText, ProposalStatusName, PublicKeyHex,
     SignatureHex, TimeText,

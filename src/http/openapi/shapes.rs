@@ -2,12 +2,12 @@
 //! test holds the answers of a live node to them.
 #![expect(dead_code, reason = "these describe values that are made elsewhere")]
 
+use bizra_gates::constitution::document::Enforcement;
+use bizra_gates::profile::{Gate, GateProfile};
+use bizra_gates::score::{Score, ScoreSource};
+use bizra_proof::envelope::TTL_S_MAX;
 use utoipa::ToSchema;
 
-use crate::domain::constitution::document::Enforcement;
-use crate::domain::envelope::TTL_S_MAX;
-use crate::domain::profile::{Gate, GateProfile};
-use crate::domain::score::{Score, ScoreSource};
 use crate::http::openapi::forms::{
     AnyJson, DigestHex, EnvelopeIdText, NodeIdHex, PublicKeyHex, RejectCodeName, RequestIdText,
     SignatureHex, TimeText,

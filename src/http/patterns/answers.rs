@@ -2,17 +2,17 @@
 
 use std::sync::Arc;
 
+use bizra_domain::embedding::EmbedderId;
+use bizra_domain::gossip::GossipMode;
+use bizra_domain::pattern::ledger::Learned;
+use bizra_domain::pattern::view::{PatternFigures, Similar};
+use bizra_domain::pattern::{Elevation, Pattern, PatternError, PatternId};
+use bizra_gates::score::Score;
+use bizra_proof::envelope::timestamp_text;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::requests::NamedEmbedder;
-use crate::domain::embedding::EmbedderId;
-use crate::domain::envelope::timestamp_text;
-use crate::domain::gossip::GossipMode;
-use crate::domain::pattern::ledger::Learned;
-use crate::domain::pattern::view::{PatternFigures, Similar};
-use crate::domain::pattern::{Elevation, Pattern, PatternError, PatternId};
-use crate::domain::score::Score;
 use crate::http::federation::Proposed;
 use crate::http::openapi::forms::{
     LessonOutcomeName, PatternIdText, ProposalIdText, SimilarityNumber, SourceText, TagText,

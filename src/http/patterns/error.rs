@@ -1,8 +1,8 @@
 //! Why something was not done with patterns, as callers are told.
 
+use bizra_domain::pattern::PatternError;
 use hyper::StatusCode;
 
-use crate::domain::pattern::PatternError;
 use crate::http::error::ApiError;
 use crate::messages::pattern_memory::MemoryError;
 

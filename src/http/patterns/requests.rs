@@ -1,15 +1,15 @@
 //! What is asked of patterns.
 
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-
-use crate::domain::embedding::EmbedderId;
-use crate::domain::json::INTEGER_MAX;
-use crate::domain::pattern::view::Near;
-use crate::domain::pattern::{
+use bizra_domain::embedding::EmbedderId;
+use bizra_domain::pattern::view::Near;
+use bizra_domain::pattern::{
     CONTENT_BYTES_MAX, DIMENSIONS_MAX, EMBEDDER_CHARS_MAX, Lesson, PatternError, PatternSource,
     PatternTags, Position, RECALL_MAX, SIMILARITY_DEFAULT,
 };
+use bizra_proof::json::INTEGER_MAX;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
 use crate::http::openapi::forms::{NO_CONTROLS, PublicKeyHex, SignatureHex, SourceText, TagText};
 
 /// Patterns that are recalled unless told otherwise.

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::io::Cursor;
 
+use bizra_proof::json;
+use bizra_proof::json::{DEPTH_MAX, INTEGER_MAX};
 use bytes::Bytes;
 use rmp_serde::Deserializer;
 use serde::Deserialize;
@@ -10,7 +12,6 @@ use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::domain::json::{self, DEPTH_MAX, INTEGER_MAX};
 use crate::http::error::ApiError;
 
 /// A signed value may lie in an envelope, that in a request, that in the parameters of a call, and

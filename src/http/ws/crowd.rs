@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::domain::rate::ClientAddr;
+use bizra_domain::rate::ClientAddr;
+
 use crate::http::error::ApiError;
 use crate::http::limits::SocketLimits;
 use crate::http::peers::ByClient;

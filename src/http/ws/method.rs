@@ -1,10 +1,10 @@
 //! Which operation a call names.
 
+use bizra_domain::name::is_plain;
 use hyper::Method;
 use hyper::http::uri::PathAndQuery;
 use serde_json::{Map, Value};
 
-use crate::domain::name::is_plain;
 use crate::http::error::ApiError;
 use crate::http::router::{Route, routes, words};
 

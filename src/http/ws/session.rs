@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bizra_os::clock;
 use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message;
 
-use crate::clock;
 use crate::http::app::App;
 use crate::http::auth::not_for_keys;
 use crate::http::error::ApiError;

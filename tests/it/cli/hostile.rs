@@ -10,6 +10,7 @@ use std::sync::mpsc;
 use serde_json::{Value, json};
 
 use crate::cli::{told, write_token};
+use crate::live::programs::BIZRA;
 
 /// Answers every request with `status` and a body. Gives the head of each.
 fn answering(
@@ -53,7 +54,7 @@ fn read_request(stream: &mut TcpStream) -> String {
 }
 
 fn run(port: u16, args: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = Command::new(BIZRA.as_str());
     command.env_clear().env("HOME", "/nonexistent").args(args).stdin(Stdio::null());
     command.args(["--url", &format!("http://127.0.0.1:{port}")]);
     told(command.output().unwrap())
@@ -142,7 +143,7 @@ fn neither_prompt_nor_token_goes_to_whoever_listens_where_no_node_runs() {
     let dir = tempfile::tempdir().unwrap();
     write_token(dir.path(), &"A".repeat(43), 0o600);
     let ask = |port: u16, args: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+        let mut command = Command::new(BIZRA.as_str());
         command.env_clear().env("BIZRA_DATA_DIR", dir.path());
         command.env("BIZRA_HTTP__PORT", port.to_string()).args(args);
         told(command.output().unwrap())
@@ -152,12 +153,12 @@ fn neither_prompt_nor_token_goes_to_whoever_listens_where_no_node_runs() {
     assert!(code == 3 && errors.contains("no node runs on"), "{errors}");
     // Nor to one that a node which was killed left behind: its lock is free.
     let address = format!("127.0.0.1:{port}").parse().unwrap();
-    let told = bizra_omega::address_file::AddressFile::of(dir.path(), address);
+    let told = bizra_store::address_file::AddressFile::of(dir.path(), address);
     told.write(None);
     assert_eq!(ask(port, &["status"]).0, 3);
     assert!(heads.try_recv().is_err(), "nobody was asked");
     // It is to the one that has the directory, and to one that was named.
-    let lock = bizra_omega::adapters::lock::DirLock::acquire(dir.path()).unwrap();
+    let lock = bizra_store::lock::DirLock::acquire(dir.path()).unwrap();
     ask(9, &["status"]);
     assert!(heads.recv().unwrap().contains("authorization: bearer aaa"));
     drop(lock);
@@ -186,7 +187,7 @@ fn talking() -> (u16, mpsc::Receiver<()>) {
 #[test]
 fn an_interrupt_leaves_the_node_and_ends_with_130() {
     let (port, left) = talking();
-    let mut child = Command::new(env!("CARGO_BIN_EXE_bizra"))
+    let mut child = Command::new(BIZRA.as_str())
         .env_clear()
         .env("HOME", Path::new("/nonexistent"))
         .args(["generate", "x", "--url", &format!("http://127.0.0.1:{port}")])

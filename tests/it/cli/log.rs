@@ -135,7 +135,7 @@ async fn whoever_keeps_a_checkpoint_notices_a_rewritten_history() {
     seal(&node, 3).await;
     let (code, first) = check(&data_dir, &kept).await;
     assert_eq!((code, &first["entries"]), (0, &json!(3)), "{first}");
-    bizra_omega::private_file::write(folder.path(), "passphrase", b"correct horse").unwrap();
+    bizra_os::private_file::write(folder.path(), "passphrase", b"correct horse").unwrap();
     let passphrase = folder.path().join("passphrase");
     let passphrase = passphrase.to_str().unwrap();
     let make = ["backup", backup.to_str().unwrap(), "--passphrase-file", passphrase];

@@ -8,6 +8,7 @@ use serde_json::Value;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
+use crate::live::programs::BIZRA;
 use crate::live::{Process, SECOND, told};
 
 const AUTHORITY: &str = include_str!("../http/tls/ca.pem");
@@ -18,7 +19,7 @@ const OTHER: [&str; 2] =
 
 /// Runs `bizra` on a data directory, where nothing is configured that leads to a node.
 async fn ask(data_dir: &Path, args: &[&str]) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = Command::new(BIZRA.as_str());
     command.env_clear().env("BIZRA_DATA_DIR", data_dir).env("BIZRA_HTTP__PORT", "9").args(args);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").stdin(std::process::Stdio::null());
     told(command.output().await.unwrap())
@@ -243,7 +244,7 @@ async fn preferences_are_learned_shown_and_told() {
 
 /// Talks with a model, by lines of input.
 async fn talk(data_dir: &Path, args: &[&str], lines: &str) -> (i32, String, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = Command::new(BIZRA.as_str());
     command.env_clear().env("BIZRA_DATA_DIR", data_dir).arg("run").args(args);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").stdin(std::process::Stdio::piped());
     command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
@@ -256,7 +257,7 @@ async fn talk(data_dir: &Path, args: &[&str], lines: &str) -> (i32, String, Stri
 async fn a_node_that_was_started_for_a_conversation_ends_with_it_in_any_way() {
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = Command::new(BIZRA.as_str());
     command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("BIZRA_DATA_DIR", dir);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").arg("run");
     let mut child = command.stdin(std::process::Stdio::piped()).spawn().unwrap();

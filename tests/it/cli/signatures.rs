@@ -7,6 +7,7 @@ use std::process::Stdio;
 
 use tokio::process::Command;
 
+use crate::live::programs::BIZRA;
 use crate::live::{Process, told};
 use crate::python;
 
@@ -43,7 +44,7 @@ pub(super) async fn missing_tool(block: &str, folder: &Path, data_dir: &Path) ->
 
 /// Runs commands in a folder, with `bizra` and the running node at hand. They end at the first error.
 pub(super) async fn run(commands: &str, folder: &Path, data_dir: &Path) -> (i32, String, String) {
-    let programs = Path::new(env!("CARGO_BIN_EXE_bizra")).parent().unwrap().display().to_string();
+    let programs = Path::new(BIZRA.as_str()).parent().unwrap().display().to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut shell = Command::new("sh");
     shell.args(["-e", "-u", "-c", commands]).current_dir(folder).stdin(Stdio::null());

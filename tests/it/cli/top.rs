@@ -16,6 +16,7 @@ use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 use serde_json::json;
 use vt100::{Color, Parser, Screen};
 
+use crate::live::programs::BIZRA;
 use crate::live::{Client, Process, SECOND, new_terminal};
 use crate::real_model::config_with_engine;
 
@@ -36,7 +37,7 @@ impl Terminal {
         tcsetwinsize(&theirs, size).unwrap();
         // In a session of its own, whose terminal this is and not that of whoever runs the tests.
         let mut command = Command::new("setsid");
-        command.args(["--ctty", env!("CARGO_BIN_EXE_bizra"), "top"]).env_clear();
+        command.args(["--ctty", BIZRA.as_str(), "top"]).env_clear();
         command.env("BIZRA_DATA_DIR", data_dir).env("TERM", "xterm-256color");
         command.env("PATH", std::env::var_os("PATH").unwrap()).envs(environment.iter().copied());
         command.stdin(open()).stdout(open()).stderr(open());

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::AtomicI64;
 
-use bizra_omega::domain::constitution::DEFAULT_TOML;
+use bizra_gates::constitution::DEFAULT_TOML;
 
 use super::*;
 

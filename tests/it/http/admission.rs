@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::config::AuthMode;
+use bizra_config::AuthMode;
 use bizra_omega::http::auth::Class;
 use bizra_omega::http::router::{Route, routes};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::body::Body;
 use axum::routing::get;
-use bizra_omega::config::AuthMode;
+use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::{Accepting, HttpServer, Readiness};
 use bizra_omega::metrics::Metrics;

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::domain::federation::RecordedProposal;
+use bizra_domain::federation::RecordedProposal;
 use serde_json::{Value, json};
 
 use crate::http::door::LOCAL;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::inference::Sampling;
-use bizra_omega::domain::inference::conversation::{Form, Role};
-use bizra_omega::domain::inference::tools::AnswerFormat;
+use bizra_config::AuthMode;
+use bizra_domain::inference::Sampling;
+use bizra_domain::inference::conversation::{Form, Role};
+use bizra_domain::inference::tools::AnswerFormat;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::PeerAddr;
 use futures_util::StreamExt;

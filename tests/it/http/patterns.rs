@@ -2,9 +2,9 @@
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::domain::identity::{KeyUse, NodeKey};
-use bizra_omega::domain::pattern::PatternId;
-use bizra_omega::domain::pattern::feedback::statement;
+use bizra_domain::pattern::PatternId;
+use bizra_domain::pattern::feedback::statement;
+use bizra_proof::identity::{KeyUse, NodeKey};
 use serde_json::{Value, json};
 
 use crate::http::door::{Answer, DISTANT, LOCAL};

@@ -1,7 +1,7 @@
 //! Preferences over HTTP, against a live node: learned, listed, forgotten, and told to the model.
 
-use bizra_omega::domain::digest::domain_separated_digest;
 use bizra_omega::node::Node;
+use bizra_proof::digest::domain_separated_digest;
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bizra_omega::config::AuthMode;
+use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::{Accepting, HttpServer, Readiness};
 use serde_json::Value;

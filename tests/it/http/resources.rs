@@ -4,26 +4,25 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{Method, header};
+use bizra_config::AuthMode;
+use bizra_domain::embedding::ngram::NgramEmbedder;
+use bizra_domain::federation::ProposalBounds;
+use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::consensus::{self, ConsensusActor};
 use bizra_omega::actors::envelope::{self, EnvelopeActor};
-use bizra_omega::actors::gate_chain;
-use bizra_omega::actors::gossip;
 use bizra_omega::actors::identity::{self, IdentityActor};
 use bizra_omega::actors::pattern_memory::{
     self, PatternMemoryActor, PatternService, PatternServiceParts,
 };
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::embedding::ngram::NgramEmbedder;
-use bizra_omega::domain::federation::ProposalBounds;
-use bizra_omega::domain::replay::ReplayLimits;
-use bizra_omega::domain::rotation::Rotation;
+use bizra_omega::actors::{gate_chain, gossip};
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::messages::supervisor::ActorState;
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::replay::ReplayLimits;
+use bizra_proof::rotation::Rotation;
+use bizra_store::Store;
+use bizra_store::keystore::Keystore;
 use serde_json::{Value, json};
 
 use crate::http::door::{Answer, DISTANT, Door, LOCAL, door_over, handles};
@@ -61,7 +60,7 @@ pub(crate) async fn node() -> Node {
         gates: runner,
         store: store.clone(),
         bounds: ProposalBounds::default(),
-        now_ms: bizra_omega::clock::now_ms,
+        now_ms: bizra_os::clock::now_ms,
         events: events.clone(),
         meter,
     };
@@ -73,15 +72,15 @@ pub(crate) async fn node() -> Node {
         service: Arc::new(PatternService::new(PatternServiceParts {
             store: store.clone(),
             embedder: Arc::new(NgramEmbedder::default()),
-            bounds: bizra_omega::domain::pattern::PatternBounds::default(),
+            bounds: bizra_domain::pattern::PatternBounds::default(),
             computing_max: 2,
-            now_ms: bizra_omega::clock::now_ms,
+            now_ms: bizra_os::clock::now_ms,
             events: events.clone(),
             meter: metrics.patterns(),
         })),
         identity: identity.clone(),
         consensus: consensus.clone(),
-        now_ms: bizra_omega::clock::now_ms,
+        now_ms: bizra_os::clock::now_ms,
     };
     let (memory_child, pattern_memory) =
         ChildSpec::actor(pattern_memory::NAME, permanent(), SECOND, 64, metrics, move || {
@@ -94,7 +93,7 @@ pub(crate) async fn node() -> Node {
             gates: gates.clone(),
             store: store.clone(),
             limits: ReplayLimits::default(),
-            now_ms: bizra_omega::clock::now_ms,
+            now_ms: bizra_os::clock::now_ms,
             events: events.clone(),
             meter: meter.clone(),
         });

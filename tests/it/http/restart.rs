@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::routing::get;
+use bizra_domain::restart::GroupOutcome;
 use bizra_omega::actors::http::{self, HttpActor};
-use bizra_omega::domain::restart::GroupOutcome;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::{HttpServer, Readiness};
 use bizra_omega::messages::addr::Deadline;

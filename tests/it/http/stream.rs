@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use axum::body::{Body, BodyDataStream};
 use axum::http::{Method, header};
-use bizra_omega::actor::{Actor, Failure, MessageContext};
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::envelope::EnvelopeId;
-use bizra_omega::domain::gate::{self, GateInput, Surroundings};
-use bizra_omega::domain::inference::{
+use bizra_config::AuthMode;
+use bizra_domain::inference::{
     AnswerPiece, FinishReason, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
-use bizra_omega::domain::profile::GateProfile;
-use bizra_omega::domain::reject::RejectCode;
+use bizra_gates::constitution::Constitution;
+use bizra_gates::gate;
+use bizra_gates::gate::{GateInput, Surroundings};
+use bizra_gates::profile::GateProfile;
+use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::PeerAddr;
 use bizra_omega::messages::addr::Reply;
 use bizra_omega::messages::inference_router::{Answer, InferenceMsg, Progress};
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::reject::RejectCode;
 use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};

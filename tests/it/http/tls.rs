@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_omega::config::AuthMode;
+use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::{Accepting, HttpServer, Readiness};
 use bizra_omega::http::tls::{Tls, TlsError};

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::header::{AUTHORIZATION, HOST};
+use bizra_config::AuthMode;
 use bizra_omega::actors::identity::{self, IdentityActor};
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::config::AuthMode;
 use bizra_omega::http::limits::{HttpLimits, SocketLimits};
 use bizra_omega::http::server::{Accepting, HttpServer};
 use bizra_omega::messages::event::{EnvelopeEvent, Event, Events, Topic};
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_store::keystore::Keystore;
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};

@@ -1,59 +1,44 @@
 //! Who must not use whom.
 
 /// Where the Python module is.
-pub(crate) const BINDINGS: &str = "bindings/python/src";
+const BINDINGS: &str = "bindings/python/src";
 
 /// What the files under `at` must not mention.
 pub(crate) struct Layer {
-    /// A folder or a file of `src/` or [`BINDINGS`], without its extension; a folder holds also the
+    /// A folder or a file of the repository, without its extension; a folder holds also the
     /// file beside it.
     pub(crate) at: &'static str,
     pub(crate) banned: &'static [&'static str],
 }
 
+/// I/O and clocks that the pure crates could reach without a new dependency.
+const IMPURE: &[&str] = &[
+    "std::fs",
+    "std::net::Tcp",
+    "std::process",
+    "Instant::now",
+    "SystemTime::now",
+    "Timestamp::now",
+    "Zoned::now",
+];
+
 /// Who must not use whom. A name is banned where code mentions it as a path (`ractor::...`).
 pub(crate) const LAYERS: &[Layer] = &[
-    // Whatever is no part of the standard library would have to be in its manifest.
+    Layer { at: "crates/domain/src", banned: IMPURE },
+    Layer { at: "crates/gates/src", banned: IMPURE },
+    Layer { at: "crates/proof/src", banned: IMPURE },
+    Layer { at: "crates/config/src", banned: &["std::env"] },
     Layer {
-        at: "domain",
-        banned: &[
-            "std::fs",
-            "std::net::Tcp",
-            "std::process",
-            "Instant::now",
-            "SystemTime::now",
-            "Timestamp::now",
-            "Zoned::now",
-        ],
-    },
-    Layer {
-        at: "config",
+        at: "src/messages",
         banned: &[
             "crate::actor",
             "crate::actors",
             "crate::adapters",
-            "crate::cli",
-            "crate::http",
-            "crate::messages",
-            "crate::metrics",
-            "crate::node",
-            "crate::supervisor",
-            "axum",
-            "clap",
-            "ractor",
-            "tokio",
-            "tracing",
-            "std::env",
-        ],
-    },
-    Layer {
-        at: "messages",
-        banned: &[
-            "crate::actor",
-            "crate::actors",
-            "crate::adapters",
-            "crate::cli",
-            "crate::config",
+            "bizra_backends",
+            "bizra_engine",
+            "bizra_p2p",
+            "bizra_store",
+            "bizra_config",
             "crate::http",
             "crate::node",
             "crate::supervisor",
@@ -63,11 +48,10 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "adapters",
+        at: "src/adapters",
         banned: &[
             "crate::actor",
             "crate::actors",
-            "crate::cli",
             "crate::http",
             "crate::messages",
             "crate::node",
@@ -77,11 +61,10 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "http",
+        at: "src/http",
         banned: &[
             "crate::actor",
             "crate::actors",
-            "crate::cli",
             "crate::node",
             "crate::supervisor",
             "libp2p",
@@ -89,81 +72,77 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "actors",
-        banned: &["crate::cli", "crate::node", "crate::supervisor", "axum", "clap", "ractor"],
+        at: "src/actors",
+        banned: &["crate::node", "crate::supervisor", "axum", "clap", "ractor"],
     },
     Layer {
-        at: "metrics",
+        at: "src/metrics",
         banned: &[
             "crate::actor",
             "crate::actors",
             "crate::adapters",
-            "crate::cli",
-            "crate::config",
-            "crate::domain",
+            "bizra_backends",
+            "bizra_engine",
+            "bizra_p2p",
+            "bizra_store",
+            "bizra_config",
+            "bizra_domain",
             "crate::http",
             "crate::node",
             "crate::supervisor",
         ],
     },
     Layer {
-        at: "actor",
+        at: "src/actor",
         banned: &[
             "crate::actors",
             "crate::adapters",
-            "crate::cli",
-            "crate::config",
+            "bizra_backends",
+            "bizra_engine",
+            "bizra_p2p",
+            "bizra_store",
+            "bizra_config",
             "crate::http",
             "crate::node",
             "crate::supervisor",
         ],
     },
     Layer {
-        at: "gate_runner",
+        at: "src/gate_runner",
         banned: &[
             "crate::actors",
             "crate::adapters",
-            "crate::cli",
-            "crate::config",
+            "bizra_backends",
+            "bizra_engine",
+            "bizra_p2p",
+            "bizra_store",
+            "bizra_config",
             "crate::http",
             "crate::node",
             "crate::supervisor",
         ],
     },
     Layer {
-        at: "supervisor",
+        at: "src/supervisor",
         banned: &[
             "crate::actors",
             "crate::adapters",
-            "crate::cli",
+            "bizra_backends",
+            "bizra_engine",
+            "bizra_p2p",
+            "bizra_store",
             "crate::http",
             "crate::node",
             "axum",
         ],
     },
-    Layer { at: "node", banned: &["crate::cli", "clap", "ractor"] },
-    Layer {
-        at: "cli",
-        banned: &[
-            "crate::actor",
-            "crate::actors",
-            "crate::http",
-            "crate::messages",
-            "crate::metrics",
-            "crate::node",
-            "crate::supervisor",
-            "axum",
-            "ractor",
-            "candle_core",
-        ],
-    },
+    Layer { at: "src/node", banned: &["clap", "ractor"] },
     Layer {
         at: BINDINGS,
         banned: &[
             "bizra_omega::actor",
             "bizra_omega::actors",
             "bizra_omega::adapters",
-            "bizra_omega::cli",
             "bizra_omega::http",
             "bizra_omega::metrics",
             "bizra_omega::supervisor",

@@ -6,9 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_omega::config::{Config, Engine, LogFormat};
+use bizra_config::{Config, Engine, LogFormat};
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
+
+use self::programs::BIZRA;
+
+pub(crate) mod programs;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
@@ -291,7 +295,7 @@ pub(crate) async fn bizra(
     url: Option<&str>,
     args: &[&str],
 ) -> (i32, String, String) {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = tokio::process::Command::new(BIZRA.as_str());
     command.env_clear().env("BIZRA_DATA_DIR", data_dir).args(args);
     if let Some(url) = url {
         command.args(["--url", url]);

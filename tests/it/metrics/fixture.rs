@@ -58,7 +58,7 @@ pub(super) struct House {
 }
 
 impl House {
-    pub(super) async fn new(change: impl FnOnce(&mut bizra_omega::config::Config)) -> Self {
+    pub(super) async fn new(change: impl FnOnce(&mut bizra_config::Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = live::config(dir.path());
         change(&mut config);

@@ -4,15 +4,10 @@
 mod fixture;
 mod patterns;
 
-use crate::python;
-use crate::support;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::live::SECOND;
-use crate::support::random::Random;
-use crate::support::{Fragile, FragileMsg, Journal};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{EnvelopeEvent, Event, SubscriptionItem, Topic};
 use bizra_omega::messages::supervisor::Fault;
@@ -20,6 +15,11 @@ use fixture::{House, Moves, OPEN_METRICS, Scrape, families, family};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
 use tokio_tungstenite::tungstenite::Message;
+
+use crate::live::SECOND;
+use crate::support::random::Random;
+use crate::support::{Fragile, FragileMsg, Journal};
+use crate::{python, support};
 
 /// Whatever does not move in a test of this file, and why.
 const STANDING: &[(&str, &str)] = &[

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_omega::adapters::models::download::pull;
-use bizra_omega::adapters::models::hub::{Hub, HubWaits};
-use bizra_omega::adapters::models::{Installed, ModelStore, ModelStoreError};
-use bizra_omega::domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
-use bizra_omega::domain::model_store::{ModelName, Sha256};
+use bizra_backends::models::download::pull;
+use bizra_backends::models::hub::{Hub, HubWaits};
+use bizra_backends::models::{Installed, ModelStore, ModelStoreError};
+use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
+use bizra_domain::model_store::{ModelName, Sha256};
 use sha2::Digest;
 use tempfile::TempDir;
 

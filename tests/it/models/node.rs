@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bizra_backends::models::hold;
+use bizra_backends::models::hub::Hub;
+use bizra_config::{Config, Flags};
+use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::pulls::PullState;
 use bizra_omega::actors::models::{self, ModelsActor};
-use bizra_omega::adapters::models::hold;
-use bizra_omega::adapters::models::hub::Hub;
-use bizra_omega::config::{Config, Flags};
-use bizra_omega::domain::model_store::catalogue::ModelCatalogue;
-use bizra_omega::domain::model_store::pulls::PullState;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{Event, ModelEvent, SubscriptionItem, Topic};
 use bizra_omega::node::{self, Node};

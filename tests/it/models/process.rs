@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::live::programs::BIZRA;
 use crate::live::{Process, type_into};
 use crate::models::hub::{Double, MODEL, Place, Reply, catalogue};
 
@@ -13,7 +14,7 @@ use crate::models::hub::{Double, MODEL, Place, Reply, catalogue};
 fn bizra(place: &Place, url: &str, args: &[&str]) -> Command {
     let file = place.dir.path().join("catalogue.toml");
     std::fs::write(&file, catalogue(MODEL)).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
+    let mut command = Command::new(BIZRA.as_str());
     command
         .arg("models")
         .args(args)

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bizra_omega::adapters::models::download::pull;
-use bizra_omega::adapters::models::hub::{Hub, HubWaits};
-use bizra_omega::adapters::models::{ModelStoreError, installed};
-use bizra_omega::domain::model_store::{Presence, PullStage};
+use bizra_backends::models::download::pull;
+use bizra_backends::models::hub::{Hub, HubWaits};
+use bizra_backends::models::{ModelStoreError, installed};
+use bizra_domain::model_store::{Presence, PullStage};
 
 use crate::models::hub::{Double, ETAG, MODEL, Place, Reply, entry, name, parsed, sha256, waits};
 
@@ -88,7 +88,7 @@ async fn a_silent_hub_and_a_trickling_one_are_asked_again() {
         let hub = Hub::new(&double.url(), "", false, quick).unwrap();
         let was_ordered = Arc::new(AtomicBool::new(false));
         let told = Arc::clone(&was_ordered);
-        let tell = Arc::new(move |progress: bizra_omega::domain::model_store::PullProgress| {
+        let tell = Arc::new(move |progress: bizra_domain::model_store::PullProgress| {
             if progress.stage == PullStage::Pausing && progress.reason.unwrap().contains(reason) {
                 told.store(true, Ordering::Relaxed);
             }

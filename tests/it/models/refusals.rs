@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use bizra_omega::adapters::models::download::pull;
-use bizra_omega::adapters::models::hub::Hub;
-use bizra_omega::adapters::models::{ModelStore, ModelStoreError};
+use bizra_backends::models::download::pull;
+use bizra_backends::models::hub::Hub;
+use bizra_backends::models::{ModelStore, ModelStoreError};
 
 use crate::models::hub::{Double, MODEL, Place, Reply, entry, waits};
 

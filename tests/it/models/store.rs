@@ -2,12 +2,10 @@
 
 use std::fs;
 
-use bizra_omega::adapters::models::{
-    Installed, ModelStore, ModelStoreError, StopFlag, hold, installed,
-};
-use bizra_omega::domain::model_store::Presence;
-use bizra_omega::domain::model_store::catalogue::ModelCatalogue;
-use bizra_omega::domain::model_store::listing::FileCondition;
+use bizra_backends::models::{Installed, ModelStore, ModelStoreError, StopFlag, hold, installed};
+use bizra_domain::model_store::Presence;
+use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::listing::FileCondition;
 
 use crate::models::hub::{MODEL, Place, name, parsed, sha256};
 

@@ -3,29 +3,30 @@
 pub(crate) mod double;
 mod tls;
 
-use crate::live;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
-use bizra_omega::adapters::model_server::{ModelServer, ServerKind};
-use bizra_omega::adapters::upstream::{Access, ServerError, ServerWaits};
-use bizra_omega::config::{ApiKey, ModelServerConfig};
-use bizra_omega::domain::inference::conversation::{ChatTurn, Form, Role};
-use bizra_omega::domain::inference::image::Image;
-use bizra_omega::domain::inference::request::RawRequest;
-use bizra_omega::domain::inference::{AnswerPiece, BackendError, FinishReason, Tier, WaitStage};
+use bizra_backends::model_server::{ModelServer, ServerKind};
+use bizra_backends::upstream::{Access, ServerWaits};
+use bizra_config::{ApiKey, ModelServerConfig};
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::conversation::{ChatTurn, Form, Role};
+use bizra_domain::inference::image::Image;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::{AnswerPiece, BackendError, FinishReason, Tier, WaitStage};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::supervisor::Fault;
-use serde_json::{Value, json};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{mpsc, oneshot};
-
-use crate::support::remote::{ask, ask_until, models, next_text, raw};
-use crate::support::{SECOND, inject_fault, until};
 use double::{
     Chunk, Double, NAME, Script, access, backend, done, endless, finish, line, piece, reset, start,
     usage,
 };
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::live;
+use crate::support::remote::{ask, ask_until, models, next_text, raw};
+use crate::support::{SECOND, inject_fault, until};
 
 #[tokio::test]
 async fn an_answer_is_streamed_with_the_servers_own_numbers() {

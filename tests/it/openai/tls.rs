@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bizra_omega::adapters::upstream::{Access, ServerWaits};
-use bizra_omega::domain::inference::BackendError;
+use bizra_backends::upstream::{Access, ServerWaits};
+use bizra_domain::inference::BackendError;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;

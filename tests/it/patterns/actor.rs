@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bizra_omega::actors::pattern_memory;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::embedding::EmbedderId;
-use bizra_omega::domain::pattern::feedback::Opinion;
-use bizra_omega::domain::pattern::ledger::Learning;
-use bizra_omega::domain::pattern::view::{Filter, Near, Query};
-use bizra_omega::domain::pattern::{
+use bizra_domain::embedding::EmbedderId;
+use bizra_domain::pattern::feedback::Opinion;
+use bizra_domain::pattern::ledger::Learning;
+use bizra_domain::pattern::view::{Filter, Near, Query};
+use bizra_domain::pattern::{
     Lesson, PatternBounds, PatternError, PatternId, PatternSource, PatternTags, Position,
 };
+use bizra_omega::actors::pattern_memory;
 use bizra_omega::messages::event::{Event, PatternEvent, SubscriptionItem, Topic};
 use bizra_omega::messages::pattern_memory::MemoryError;
 use bizra_omega::messages::supervisor::Fault;
+use bizra_store::Store;
 
 use crate::patterns::fixture::{Floor, House, house, lesson, text};
 use crate::support::random::Random;

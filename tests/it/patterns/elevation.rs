@@ -1,14 +1,14 @@
 //! Elevation: what speaks for it, who decides, and what a death in between leaves.
 
+use bizra_domain::federation::ProposalOutcome;
+use bizra_domain::pattern::feedback::{Opinion, statement};
+use bizra_domain::pattern::view::Filter;
+use bizra_domain::pattern::{PatternError, PatternId};
 use bizra_omega::actors::{consensus, pattern_memory};
-use bizra_omega::domain::federation::ProposalOutcome;
-use bizra_omega::domain::identity::{KeyUse, NodeKey};
-use bizra_omega::domain::pattern::feedback::{Opinion, statement};
-use bizra_omega::domain::pattern::view::Filter;
-use bizra_omega::domain::pattern::{PatternError, PatternId};
 use bizra_omega::messages::event::{Event, PatternEvent, SubscriptionItem, Topic};
 use bizra_omega::messages::pattern_memory::{Elevated, MemoryError};
 use bizra_omega::messages::supervisor::Fault;
+use bizra_proof::identity::{KeyUse, NodeKey};
 
 use crate::patterns::fixture::{Floor, House, house, lesson};
 use crate::support::{inject_fault, soon};

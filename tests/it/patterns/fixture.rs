@@ -3,22 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::embedding::ngram::NgramEmbedder;
+use bizra_domain::federation::ProposalBounds;
+use bizra_domain::pattern::feedback::Opinion;
+use bizra_domain::pattern::ledger::Learned;
+use bizra_domain::pattern::view::{Filter, Near, PatternFigures, Query};
+use bizra_domain::pattern::{
+    Lesson, PatternBounds, PatternError, PatternId, PatternRange, PatternSource, PatternTags,
+    Remembered,
+};
+use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::consensus::{self, ConsensusActor};
 use bizra_omega::actors::identity::{self, IdentityActor};
 use bizra_omega::actors::pattern_memory::{
     self, PatternMemoryActor, PatternService, PatternServiceParts,
-};
-use bizra_omega::adapters::keystore::Keystore;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::embedding::ngram::NgramEmbedder;
-use bizra_omega::domain::federation::ProposalBounds;
-use bizra_omega::domain::pattern::feedback::Opinion;
-use bizra_omega::domain::pattern::ledger::Learned;
-use bizra_omega::domain::pattern::view::{Filter, Near, PatternFigures, Query};
-use bizra_omega::domain::pattern::{
-    Lesson, PatternBounds, PatternError, PatternId, PatternRange, PatternSource, PatternTags,
-    Remembered,
 };
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, CallError, Reply};
@@ -27,6 +25,8 @@ use bizra_omega::messages::pattern_memory::{
     Changed, Elevated, MemoryError, PatternMemoryMsg, Recalled,
 };
 use bizra_omega::supervisor::{ChildSpec, Root, SupervisorSettings};
+use bizra_store::Store;
+use bizra_store::keystore::Keystore;
 
 use crate::support::{SECOND, permanent, root, settings, soon};
 

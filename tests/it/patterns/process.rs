@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bizra_omega::adapters::store::Store;
+use bizra_store::Store;
 use serde_json::{Value, json};
 
 use crate::live::{self, Client, Process, SECOND};

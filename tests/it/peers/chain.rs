@@ -1,10 +1,10 @@
 //! Machines that found a federation and decide together.
 
 use bizra_consensus::ReplicaMessage;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::domain::chain::{Ballot, BallotStep};
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::federation::RecordedProposal;
+use bizra_domain::chain::{Ballot, BallotStep};
+use bizra_domain::federation::RecordedProposal;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_store::Store;
 use futures_util::future::join_all;
 
 use super::*;
@@ -36,7 +36,7 @@ impl Machine {
     }
 
     fn file(&self, name: &str, text: &str) -> String {
-        bizra_omega::private_file::write(self.dir.path(), name, text.as_bytes()).unwrap();
+        bizra_os::private_file::write(self.dir.path(), name, text.as_bytes()).unwrap();
         self.dir.path().join(name).display().to_string()
     }
 

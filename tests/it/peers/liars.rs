@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use bizra_omega::adapters::edge::model::{ModelSource, digest};
-use bizra_omega::domain::digest::domain_separated_digest;
+use bizra_engine::model::{ModelSource, digest};
+use bizra_proof::digest::domain_separated_digest;
 
 use super::*;
 

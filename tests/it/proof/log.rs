@@ -1,8 +1,8 @@
 //! Batches, the log and its pages, parents that others made, full windows.
 
-use bizra_omega::domain::envelope::LogRange;
-use bizra_omega::domain::identity::NodeKey;
 use bizra_omega::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX};
+use bizra_proof::envelope::LogRange;
+use bizra_proof::identity::NodeKey;
 
 use super::*;
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bizra_domain::inference::{AnswerPiece, BackendError, FinishReason, Generated, Tier};
+use bizra_gates::constitution::Constitution;
 use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::actors::inference_router::RoutingRules;
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::inference::{AnswerPiece, BackendError, FinishReason, Generated, Tier};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::messages::inference_router::BackendInfo;
 use tokio::sync::{mpsc, watch};

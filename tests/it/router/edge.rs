@@ -1,9 +1,9 @@
 //! The edge backend behind its address.
 
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_domain::inference::{BackendError, Generated};
+use bizra_engine::generate::GenerateLimits as EngineLimits;
 use bizra_omega::actors::backend::edge::EdgeBackend;
-use bizra_omega::adapters::edge::generate::GenerateLimits as EngineLimits;
-use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::{BackendError, Generated};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::supervisor::{ChildSpec, Root};

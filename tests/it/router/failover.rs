@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bizra_domain::inference::{BackendError, InferenceError, Tier, WaitStage};
 use bizra_omega::actors::inference_router::NAME;
-use bizra_omega::domain::inference::{BackendError, InferenceError, Tier, WaitStage};
 use bizra_omega::messages::event::{Event, InferenceEvent, SubscriptionItem, Topic};
 use bizra_omega::messages::supervisor::Fault;
 use tokio::task::JoinSet;

@@ -4,15 +4,14 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_omega::actor::{Actor, Failure, MessageContext};
-use bizra_omega::actors::inference_router::{self, Backend, InferenceRouterActor, RoutingRules};
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::envelope::EnvelopeDraft;
-use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::{
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_domain::inference::{
     AnswerPiece, BackendError, FinishReason, Generated, InferenceError, ModelInfo, Tier,
 };
-use bizra_omega::domain::rate::ClientAddr;
+use bizra_domain::rate::ClientAddr;
+use bizra_gates::constitution::Constitution;
+use bizra_omega::actor::{Actor, Failure, MessageContext};
+use bizra_omega::actors::inference_router::{self, Backend, InferenceRouterActor, RoutingRules};
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
@@ -21,6 +20,7 @@ use bizra_omega::messages::event::Events;
 use bizra_omega::messages::inference_router::{Answer, InferenceMsg, Progress};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, Root};
+use bizra_proof::envelope::EnvelopeDraft;
 use serde_json::json;
 use tokio::sync::mpsc;
 

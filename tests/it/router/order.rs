@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use bizra_omega::domain::constitution::{Constitution, DEFAULT_TOML};
-use bizra_omega::domain::digest::domain_separated_digest;
-use bizra_omega::domain::envelope::EnvelopeId;
-use bizra_omega::domain::inference::conversation::ChatTurn;
-use bizra_omega::domain::inference::request::RawRequest;
-use bizra_omega::domain::inference::tools::{AnswerFormat, Tool, ToolChoice};
-use bizra_omega::domain::inference::{AnswerPiece, BackendError, InferenceError, Tier, WaitStage};
-use bizra_omega::domain::reject::RejectCode;
+use bizra_domain::inference::conversation::ChatTurn;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolChoice};
+use bizra_domain::inference::{AnswerPiece, BackendError, InferenceError, Tier, WaitStage};
+use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::inference_router::{Progress, Recommendation};
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::reject::RejectCode;
 use serde_json::json;
 use tokio::sync::mpsc;
 

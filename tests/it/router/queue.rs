@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_omega::domain::inference::request::RawRequest;
-use bizra_omega::domain::inference::{AnswerPiece, InferenceError, Tier};
-use bizra_omega::domain::rate::ClientAddr;
+use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::{AnswerPiece, InferenceError, Tier};
+use bizra_domain::rate::ClientAddr;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::inference_router::Progress;
 use tokio::sync::mpsc;

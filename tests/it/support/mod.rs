@@ -4,16 +4,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bizra_config::GossipConfig;
+use bizra_domain::inference::request::RequestLimits;
+use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::actors::consensus::ChainSetup;
 use bizra_omega::actors::gate_chain::GateChainActor;
 use bizra_omega::actors::gossip::GossipActor;
-use bizra_omega::adapters::p2p::link::PeerPlace;
-use bizra_omega::adapters::store::Store;
-use bizra_omega::config::GossipConfig;
-use bizra_omega::domain::envelope::{EnvelopeHead, EnvelopeId, SealedEnvelope};
-use bizra_omega::domain::inference::request::RequestLimits;
-use bizra_omega::domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::event::Events;
@@ -21,6 +18,9 @@ use bizra_omega::messages::identity::IdentityMsg;
 use bizra_omega::messages::supervisor::{ActorInfo, ActorState, Fault};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, Root, SupervisorSettings, Watch};
+use bizra_p2p::link::PeerPlace;
+use bizra_proof::envelope::{EnvelopeHead, EnvelopeId, SealedEnvelope};
+use bizra_store::Store;
 
 pub(crate) mod random;
 pub(crate) mod remote;
@@ -233,7 +233,7 @@ fn spans() -> String {
 
 /// A gate chain that enforces what `gates` does.
 pub(crate) fn judge(gates: &GateRunner, store: &Arc<Store>) -> GateChainActor {
-    let (gates, store, now_ms) = (gates.clone(), Arc::clone(store), bizra_omega::clock::now_ms);
+    let (gates, store, now_ms) = (gates.clone(), Arc::clone(store), bizra_os::clock::now_ms);
     GateChainActor { gates, file: None, store, now_ms }
 }
 

@@ -1,10 +1,10 @@
 //! A supervised backend of a model server, and what it is asked.
 
+use bizra_backends::model_server::{ModelServer, ServerKind};
+use bizra_backends::upstream::{Access, ServerWaits};
+use bizra_domain::inference::request::{RawRequest, RequestLimits};
+use bizra_domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo, Tier};
 use bizra_omega::actors::backend::remote::{RemoteBackend, RemoteSettings};
-use bizra_omega::adapters::model_server::{ModelServer, ServerKind};
-use bizra_omega::adapters::upstream::{Access, ServerWaits};
-use bizra_omega::domain::inference::request::{RawRequest, RequestLimits};
-use bizra_omega::domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo, Tier};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::supervisor::{ChildSpec, Root};

@@ -2,7 +2,7 @@
 
 use std::io::{Cursor, Seek, Write};
 
-use bizra_omega::adapters::edge::spelling::Alphabet;
+use bizra_engine::spelling::Alphabet;
 use candle_core::quantized::gguf_file::{self, Value};
 use candle_core::quantized::{GgmlDType, QTensor};
 use candle_core::{Device, Tensor};

@@ -1,7 +1,7 @@
 //! The canonical form (RFC 8785) against the official samples and the sequence of numbers that
 //! checks how doubles are written.
 
-use bizra_omega::domain::json::{JsonProblem, canonical, parse};
+use bizra_proof::json::{JsonProblem, canonical, parse};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use bizra_omega::domain::snr::classes::{CLASSES, CLUSTER};
+use bizra_gates::snr::classes::{CLASSES, CLUSTER};
 
 const ROUNDS: usize = 14;
 

@@ -1,11 +1,10 @@
 //! Prose paragraphs out of folders of text files.
 
 use std::collections::HashSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use bizra_omega::domain::snr::words::hash_of;
+use bizra_gates::snr::words::hash_of;
 
 use crate::markup;
 

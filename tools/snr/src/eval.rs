@@ -2,8 +2,8 @@
 
 use std::fmt::Write as _;
 
-use bizra_omega::domain::snr::words::{hash_of, mix};
-use bizra_omega::domain::snr::{Unmeasured, measure};
+use bizra_gates::snr::words::{hash_of, mix};
+use bizra_gates::snr::{Unmeasured, measure};
 
 /// The constitution's threshold.
 pub(crate) const THRESHOLD: f64 = 0.85;
@@ -137,7 +137,7 @@ fn made(class: Class, text: &str, long: &[String], seed: u64) -> Option<String> 
 pub(crate) struct Row {
     pub(crate) class: Class,
     pub(crate) text: String,
-    pub(crate) score: Result<bizra_omega::domain::snr::Snr, Unmeasured>,
+    pub(crate) score: Result<bizra_gates::snr::Snr, Unmeasured>,
 }
 
 /// Measures every class of every paragraph.
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     fn prose() -> Vec<String> {
-        let text = include_str!("../../../crates/domain/src/snr/prose.txt");
+        let text = include_str!("../../../crates/gates/src/snr/prose.txt");
         text.split("\n\n").map(|text| text.trim().to_owned()).collect()
     }
 

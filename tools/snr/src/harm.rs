@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use bizra_omega::domain::harm::{DETECTOR, VERSION, detect};
+use bizra_gates::harm::{DETECTOR, VERSION, detect};
 
 /// The ceiling of the constitution as it is shipped: above it the gate refuses.
 const CEILING: f64 = 0.3;

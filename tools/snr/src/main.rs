@@ -1,12 +1,11 @@
 //! Makes the tables of the SNR scorer, and measures it and the harm gate on folders of text.
 
-use std::env;
-use std::fs;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
+use std::{env, fs};
 
-use bizra_omega::domain::snr::{SCORER, version};
+use bizra_gates::snr::{SCORER, version};
 
 mod clusters;
 mod corpus;

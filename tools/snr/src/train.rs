@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
-use bizra_omega::domain::snr::classes::{
+use bizra_gates::snr::classes::{
     CAPITAL, CLASSES, CLUSTER, END, FUNCTION, NUMBER, Splitter, before_first, has_capital_mark,
     mark, unknown,
 };
-use bizra_omega::domain::snr::tables::{
+use bizra_gates::snr::tables::{
     COMMON, DIGEST, FOREIGN, FOREIGN_MAX, LENGTH, MAGIC, PAIRS, SLOTS, TRIGRAMS, VOCABULARY, place,
     trigram,
 };
-use bizra_omega::domain::snr::words::{Punctuation, TextToken, WordKind, hash_of, scan};
+use bizra_gates::snr::words::{Punctuation, TextToken, WordKind, hash_of, scan};
 
 use crate::clusters;
 use crate::corpus::{Formats, paragraphs};

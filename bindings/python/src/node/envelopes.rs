@@ -1,13 +1,13 @@
 //! The envelopes of a node.
 
-use bizra_omega::domain::bytes::from_hex;
-use bizra_omega::domain::envelope::log::PAGE_MAX;
-use bizra_omega::domain::envelope::{
+use bizra_omega::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX};
+use bizra_omega::proof::bytes::from_hex;
+use bizra_omega::proof::envelope::log::PAGE_MAX;
+use bizra_omega::proof::envelope::{
     EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, Parent, TTL_S_MAX,
 };
-use bizra_omega::domain::id::NodeId;
-use bizra_omega::domain::json;
-use bizra_omega::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX};
+use bizra_omega::proof::id::NodeId;
+use bizra_omega::proof::json;
 use bytes::Bytes;
 use pyo3::prelude::*;
 

@@ -2,9 +2,7 @@
 //! there is one; a refusal by the gates has the reject code of the first gate.
 
 use bizra_omega::config::ConfigError;
-use bizra_omega::domain::envelope::SealError;
 use bizra_omega::domain::federation::ProposalError;
-use bizra_omega::domain::identity::IdentityError;
 use bizra_omega::domain::inference::InferenceError;
 use bizra_omega::domain::inference::request::RequestError;
 use bizra_omega::domain::ledger::Denial;
@@ -13,6 +11,8 @@ use bizra_omega::messages::consensus::ConsensusError;
 use bizra_omega::messages::ledger::LedgerError;
 use bizra_omega::messages::supervisor::InjectFaultError;
 use bizra_omega::node::StartError;
+use bizra_omega::proof::envelope::SealError;
+use bizra_omega::proof::identity::IdentityError;
 use serde_json::json;
 
 use crate::error::{Error, Family};

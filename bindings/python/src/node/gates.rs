@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use bizra_omega::domain::constitution::Constitution;
-use bizra_omega::domain::gate::{ContentFacts, ContentType, GateInput, SOURCES_MAX};
-use bizra_omega::domain::profile::GateProfile;
+use bizra_omega::gates::constitution::Constitution;
+use bizra_omega::gates::gate::{ContentFacts, ContentType, GateInput, SOURCES_MAX};
+use bizra_omega::gates::profile::GateProfile;
 use bizra_omega::messages::gate_chain::BATCH_MAX;
 use pyo3::prelude::*;
 use serde_json::{Value, json};

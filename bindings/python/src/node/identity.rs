@@ -1,8 +1,8 @@
 //! The keys of a node.
 
-use bizra_omega::domain::id::NodeId;
-use bizra_omega::domain::identity::{Claim, IdentityInfo, KeyUse};
 use bizra_omega::messages::identity::BATCH_MAX;
+use bizra_omega::proof::id::NodeId;
+use bizra_omega::proof::identity::{Claim, IdentityInfo, KeyUse};
 use bytes::Bytes;
 use pyo3::prelude::*;
 use serde_json::{Value, json};

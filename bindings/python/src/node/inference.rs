@@ -3,11 +3,11 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use bizra_omega::domain::bytes::to_hex;
 use bizra_omega::domain::inference::request::RawRequest;
 use bizra_omega::domain::inference::{AnswerPiece, InferenceRequest, ModelInfo, Tier};
 use bizra_omega::domain::rate::ClientAddr;
 use bizra_omega::messages::inference_router::{self as router, Progress};
+use bizra_omega::proof::bytes::to_hex;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
 use serde_json::{Value, json};

@@ -1,6 +1,6 @@
 //! Arguments of Python, as the messages of the node take them.
 
-use bizra_omega::domain::score::Score;
+use bizra_omega::gates::score::Score;
 use bytes::Bytes;
 use pyo3::exceptions::PyOverflowError;
 use pyo3::prelude::*;

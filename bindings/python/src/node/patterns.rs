@@ -1,8 +1,6 @@
 //! What a node has learned, found by meaning.
 
-use bizra_omega::domain::bytes::from_hex;
 use bizra_omega::domain::embedding::EmbedderId;
-use bizra_omega::domain::identity::{KeyUse, PublicKey, Signature};
 use bizra_omega::domain::pattern::feedback::{Opinion, statement};
 use bizra_omega::domain::pattern::ledger::Learned;
 use bizra_omega::domain::pattern::view::{Filter, Near, PatternFigures, Query, Similar};
@@ -11,6 +9,8 @@ use bizra_omega::domain::pattern::{
     PatternSource, PatternTags, Position,
 };
 use bizra_omega::messages::pattern_memory::MemoryError;
+use bizra_omega::proof::bytes::from_hex;
+use bizra_omega::proof::identity::{KeyUse, PublicKey, Signature};
 use bytes::Bytes;
 use pyo3::prelude::*;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use bizra_agents::agent::Agent;
 use bizra_agents::permit::{Grant, Permit};
 use bizra_agents::sandbox::{Completion, Host, HostAnswer};
-use bizra_domain::identity::{KeyUse, NodeKey};
+use bizra_proof::identity::{KeyUse, NodeKey};
 
 /// The agent `a0`, `a1` and so on, born at time 0.
 pub(crate) fn agent(number: usize, grant: Grant) -> Agent {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bizra_domain::chain::{
     ChainLimits, Genesis, Motion, Operation, SignedGenesis, Validator, quorum,
 };
-use bizra_domain::digest::domain_separated_digest;
-use bizra_domain::identity::{KeyUse, NodeKey};
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::identity::{KeyUse, NodeKey};
 
 /// The keys with which so many founders vote, and the document that just enough of them signed.
 pub(crate) fn federation(count: usize) -> (Vec<Arc<NodeKey>>, SignedGenesis) {

@@ -1,10 +1,9 @@
 //! What validators sign while they agree on a block (Buchman, Kwon, Milosevic: The latest gossip on BFT
 //! consensus, 2018).
 
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::{KeyUse, NodeKey, PublicKey, Signature};
 use serde::{Deserialize, Serialize};
-
-use crate::digest::Digest;
-use crate::identity::{KeyUse, NodeKey, PublicKey, Signature};
 
 /// The steps of a round, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

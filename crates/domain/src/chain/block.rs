@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::timestamp_text;
+use bizra_proof::identity::{KeyUse, NodeKey, PublicKey, Signature};
+use bizra_proof::json;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Ballot, BallotStep, ChainError, SignedBallot, Validator};
-use super::{canonical, quorum, rule, sha256};
-use crate::digest::Digest;
-use crate::envelope::timestamp_text;
+use super::{
+    Ballot, BallotStep, ChainError, SignedBallot, Validator, canonical, quorum, rule, sha256,
+};
 use crate::federation::{Proposal, ProposalOutcome, RecordedProposal};
 use crate::gossip::roster::MEMBERS_MAX;
-use crate::identity::{KeyUse, NodeKey, PublicKey, Signature};
-use crate::json;
 
 /// Bytes of a transaction: the largest proposal with its receipt.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 96 << 10;

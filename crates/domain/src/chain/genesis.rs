@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::timestamp_text;
+use bizra_proof::identity::{KeyUse, PublicKey, Signature, is_label};
 use serde::{Deserialize, Serialize};
 
 use super::block::TRANSACTION_BYTES_MAX;
 use super::{Validator, canonical, sha256};
-use crate::digest::Digest;
-use crate::envelope::timestamp_text;
 use crate::gossip::roster::MEMBERS_MAX;
-use crate::identity::{KeyUse, PublicKey, Signature, is_label};
 
 /// What a federation never goes beyond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,16 +1,17 @@
 //! What is kept of a proposal: who made it, what the gates said, and what became of it.
 
+use bizra_gates::gate::Receipt;
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::envelope::{timestamp_ms, timestamp_text};
+use bizra_proof::identity::{KeyUse, PublicKey, Signature};
+use bizra_proof::json;
+use bizra_proof::json::JsonError;
 use serde_json::{Value, json};
 
 use crate::chain::{ChainError, CommitCertificate, quorum};
 use crate::consensus::{CertificateError, SignedDecision};
-use crate::digest::{Digest, domain_separated_digest};
-use crate::envelope::{timestamp_ms, timestamp_text};
 use crate::federation::{Proposal, ProposalId};
-use crate::gate::Receipt;
 use crate::gossip::GossipMode;
-use crate::identity::{KeyUse, PublicKey, Signature};
-use crate::json::{self, JsonError};
 
 /// How long a proposal may wait for its decision: an hour. A node that is alone decides at once.
 const LIFE_MS: i64 = 3_600_000;

@@ -1,8 +1,8 @@
+use bizra_proof::identity::{KeyUse, NodeKey};
 use proptest::prelude::*;
 
 use super::*;
 use crate::consensus::Decision;
-use crate::identity::{KeyUse, NodeKey};
 
 pub(crate) const NOW_MS: i64 = 1_767_225_600_123;
 

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::identity::{KeyUse, PublicKey, Signature, is_label};
+use bizra_proof::json::canonical;
 use serde::{Deserialize, Serialize};
 
 use crate::chain::Validator;
-use crate::digest::domain_separated_digest;
-use crate::identity::{KeyUse, PublicKey, Signature, is_label};
-use crate::json::canonical;
 
 /// Members of one federation, this node included: the machines of a household or a team.
 pub const MEMBERS_MAX: usize = 16;
@@ -256,8 +256,9 @@ impl Roster {
 
 #[cfg(test)]
 mod tests {
+    use bizra_proof::identity::NodeKey;
+
     use super::*;
-    use crate::identity::NodeKey;
 
     fn key(number: u8) -> NodeKey {
         NodeKey::from_secret(&[number; 32])

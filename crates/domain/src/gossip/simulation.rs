@@ -4,11 +4,11 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 
+use bizra_proof::identity::{KeyUse, NodeKey};
 use serde_json::json;
 
 use super::roster::{Member, MemberCard, Roster};
 use super::wire::{Answer, PeerState, Question, SharedModel};
-use crate::identity::{KeyUse, NodeKey};
 
 const SECONDS: usize = 10;
 

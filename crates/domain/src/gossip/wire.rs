@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use bizra_proof::digest::Digest;
+use bizra_proof::identity::Signature;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::digest::Digest;
 use crate::gossip::roster::{Member, MemberCard};
-use crate::identity::Signature;
 use crate::inference::request::RawRequest;
 use crate::inference::{ABILITIES, BackendError, InferenceError, ModelInfo, WaitStage};
 use crate::ledger::UsageReceipt;

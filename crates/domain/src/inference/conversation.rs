@@ -1,13 +1,13 @@
 //! What was said before a prompt, and in which form a model reads it all.
 
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::json::{JsonError, canonical};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::digest::{Digest, domain_separated_digest};
 use crate::inference::InferenceRequest;
 use crate::inference::image::Image;
 use crate::inference::tools::ToolCall;
-use crate::json::{JsonError, canonical};
 
 /// Put before a hashed history, so that it is the hash of no text.
 const HISTORY_DOMAIN: &[u8] = b"inference-history-v1:";

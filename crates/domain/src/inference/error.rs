@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use bizra_proof::reject::RejectCode;
 use serde_json::Value;
 
 use crate::inference::Tier;
-use crate::reject::RejectCode;
 
 /// What was waited for when time ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bizra_proof::digest::{Digest, domain_separated_digest};
 use serde::{Deserialize, Serialize};
-
-use crate::digest::{Digest, domain_separated_digest};
 
 /// Formats that models' servers read, by the bytes that they begin with.
 const FORMATS: [(&[u8], MediaType); 4] = [

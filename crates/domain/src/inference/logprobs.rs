@@ -1,10 +1,9 @@
 //! How likely a model found the tokens of a text.
 
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::json::{JsonError, canonical};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use crate::digest::{Digest, domain_separated_digest};
-use crate::json::{JsonError, canonical};
 
 /// Put before hashed log probabilities, so that they have the hash of nothing else.
 const LOGPROBS_DOMAIN: &[u8] = b"inference-logprobs-v1:";

@@ -3,9 +3,9 @@
 //! A proof holds the parameters and the text, and names prompt, system text and earlier turns by
 //! hash: whoever wants to see the text come again has to have them.
 
+use bizra_proof::digest::domain_separated_digest;
 use serde_json::Value;
 
-use crate::digest::domain_separated_digest;
 use crate::inference::conversation::{ChatTurn, Form, Role};
 use crate::inference::fit::ClaimedAnswer;
 use crate::inference::logprobs::LogprobsUse;

@@ -1,12 +1,12 @@
 //! Tools that a model may call, the calls that it makes, and the form that its answer must have.
 
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::json::canonical;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use crate::digest::{Digest, domain_separated_digest};
 use crate::inference::InferenceRequest;
 use crate::inference::schema::{SCHEMA_PARTS_MAX, is_too_large};
-use crate::json::canonical;
 
 /// Put before hashed tools, so that they have the hash of nothing else.
 const TOOLS_DOMAIN: &[u8] = b"inference-tools-v1:";

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::envelope::timestamp_text;
+
 use super::{AccessKey, DAY_MS, KEYS_MAX, KeyError, OWNER, Posting, day_of, member_account};
-use crate::digest::{Digest, domain_separated_digest};
-use crate::envelope::timestamp_text;
 use crate::rate::ClientAddr;
 
 const MINUTE_US: i64 = 60_000_000;

@@ -1,10 +1,10 @@
 //! API keys: who may ask which models for how much. Only the digest of a key is kept.
 
+use bizra_proof::digest::Digest;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::member_account;
-use crate::digest::Digest;
 use crate::gossip::roster::transport_key;
 use crate::name::is_plain;
 

@@ -1,11 +1,11 @@
 //! What one member has had of another, signed by both. A receipt states the total so far, so the last one replaces
 //! all others and a lost one costs nothing.
 
+use bizra_proof::identity::{KeyUse, NodeKey, PublicKey, Signature};
+use bizra_proof::json::INTEGER_MAX;
 use serde::{Deserialize, Serialize};
 
 use super::Usage;
-use crate::identity::{KeyUse, NodeKey, PublicKey, Signature};
-use crate::json::INTEGER_MAX;
 
 /// A total between two members, which are named by the keys of their transports.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

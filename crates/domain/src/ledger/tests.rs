@@ -1,10 +1,10 @@
 use std::time::Duration;
 
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::identity::NodeKey;
 use proptest::prelude::*;
 
 use super::*;
-use crate::digest::domain_separated_digest;
-use crate::identity::NodeKey;
 use crate::rate::ClientAddr;
 
 const NOON_MS: i64 = 20_000 * DAY_MS + DAY_MS / 2;
@@ -88,8 +88,10 @@ fn requests_come_back_evenly_also_after_the_clock_was_put_back() {
 
 #[test]
 fn a_key_ends_at_its_time_and_with_its_revocation_also_for_who_was_let_in() {
-    let terms =
-        KeyTerms { expires: crate::envelope::timestamp_text(NOON_MS + 1), ..KeyTerms::default() };
+    let terms = KeyTerms {
+        expires: bizra_proof::envelope::timestamp_text(NOON_MS + 1),
+        ..KeyTerms::default()
+    };
     let (mut budgets, client) = with(terms.clone());
     assert_eq!(budgets.reserve(client, SMALL, NOON_MS + 1), Err(Denial::Key));
     budgets.remove(&key("a", terms));

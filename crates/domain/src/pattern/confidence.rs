@@ -4,7 +4,7 @@
 //! towards the middle while the pattern is not used. It is counted in millionths, so that nine steps
 //! of 0.05 from 0.5 are 0.95 and not a little less.
 
-use crate::score::Score;
+use bizra_gates::score::Score;
 
 /// Millionths in one.
 const ONE: u32 = 1_000_000;

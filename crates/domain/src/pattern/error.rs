@@ -1,6 +1,7 @@
 //! Why something cannot be done with patterns.
 
-use crate::json::JsonError;
+use bizra_proof::json::JsonError;
+
 use crate::pattern::{
     CONTENT_BYTES_MAX, Confidence, DIMENSIONS_MAX, EMBEDDER_CHARS_MAX, PatternId, RECALL_MAX,
     SOURCE_CHARS_MAX, TAG_CHARS_MAX, TAGS_MAX, record,

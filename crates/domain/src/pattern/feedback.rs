@@ -5,10 +5,11 @@
 //! holds at every node that has the pattern. Numbers of one key over one pattern rise, so that none is
 //! counted twice, however often it is sent.
 
+use bizra_proof::identity::{KeyUse, PublicKey, Signature};
+use bizra_proof::json;
+use bizra_proof::json::INTEGER_MAX;
 use serde_json::json;
 
-use crate::identity::{KeyUse, PublicKey, Signature};
-use crate::json::{self, INTEGER_MAX};
 use crate::pattern::{PatternError, PatternId};
 
 /// What `type` says.
@@ -78,8 +79,9 @@ impl Opinion {
 
 #[cfg(test)]
 mod tests {
+    use bizra_proof::identity::NodeKey;
+
     use super::*;
-    use crate::identity::NodeKey;
 
     const ID: PatternId = PatternId([7; 16]);
 

@@ -14,9 +14,8 @@ mod search;
 use std::sync::Arc;
 
 use crate::pattern::Pattern;
-use crate::pattern::quantise::{HEAD, RowScale, encode, width};
-
 pub use crate::pattern::index::search::{Hit, Search};
+use crate::pattern::quantise::{HEAD, RowScale, encode, width};
 
 /// Rows of a segment: two megabytes at 384 dimensions, which are copied in less than half a millisecond,
 /// and long enough for the memory to be read ahead. Tests cross from one to the next more often.

@@ -11,6 +11,9 @@ mod undo;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use room::Weakest;
+use undo::Undo;
+
 use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
 use crate::pattern::feedback::Opinion;
@@ -21,9 +24,6 @@ use crate::pattern::{
     Confidence, Elevation, Lesson, Observation, Pattern, PatternBounds, PatternError, PatternId,
     PatternSource, Position, Signer,
 };
-
-use room::Weakest;
-use undo::Undo;
 
 /// Embedders whose patterns are held at once: a node has one, and a few from before or elsewhere.
 pub const EMBEDDERS_MAX: usize = 16;

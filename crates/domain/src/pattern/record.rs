@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use bizra_proof::identity::PublicKey;
 use serde::{Deserialize, Serialize};
 
 use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
-use crate::identity::PublicKey;
 use crate::pattern::confidence::worth;
 use crate::pattern::{
     Confidence, Observation, PatternError, PatternId, PatternSource, PatternTags,

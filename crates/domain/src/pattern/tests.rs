@@ -1,8 +1,8 @@
+use bizra_proof::identity::NodeKey;
 use proptest::prelude::*;
 
 use super::*;
 use crate::federation::ProposalId;
-use crate::identity::NodeKey;
 
 pub(crate) fn embedder(dimension: usize) -> EmbedderId {
     EmbedderId { name: "test".to_owned(), version: 1, dimension }

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use crate::harm;
+use bizra_gates::harm;
 
 mod vocabulary;
 

@@ -8,10 +8,11 @@
 
 use std::collections::BTreeMap;
 
+use bizra_proof::envelope::timestamp_text;
+use bizra_proof::json;
+use bizra_proof::json::INTEGER_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::envelope::timestamp_text;
-use crate::json::{self, INTEGER_MAX};
 use crate::preference::choice::{ChoiceKind, ChoiceSlot, PreferenceChoice};
 
 /// Confidence of a value that is observed for the first time.

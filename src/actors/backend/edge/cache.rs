@@ -5,24 +5,25 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
+use bizra_backends::edge::llama_server::{EngineError, LlamaServer, LlamaServerSettings};
+use bizra_backends::edge::process::EngineProcess;
+use bizra_backends::models::tuning::Tuning;
+use bizra_backends::models::{Hold, hold};
+use bizra_config::Speculation;
+use bizra_domain::inference::resident::{NoMemory, Residents};
+use bizra_domain::inference::{BackendError, InferenceRequest};
+use bizra_engine::demo::{DEMO_NAME, DEMO_NOTE};
+use bizra_engine::generate::GenerateLimits;
+use bizra_engine::model::{KnownDigest, ModelSource, digest};
+use bizra_engine::peek::{Peek, Stamp};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 
 use crate::actor::ChildProcesses;
 use crate::actors::backend::edge::history::EngineHistory;
 use crate::actors::backend::edge::{NAME, decides};
-use crate::adapters::edge::built_in::BuiltInEngine;
-use crate::adapters::edge::catalogue::{EngineRole, FoundModel, LocalModels, Peek, Stamp};
-use crate::adapters::edge::demo::{DEMO_NAME, DEMO_NOTE};
-use crate::adapters::edge::generate::GenerateLimits;
-use crate::adapters::edge::llama_server::{EngineError, LlamaServer, LlamaServerSettings};
-use crate::adapters::edge::model::{KnownDigest, ModelSource, digest};
-use crate::adapters::edge::process::EngineProcess;
-use crate::adapters::models::tuning::Tuning;
-use crate::adapters::models::{Hold, hold};
-use crate::config::Speculation;
-use crate::domain::inference::resident::{NoMemory, Residents};
-use crate::domain::inference::{BackendError, InferenceRequest};
 use crate::messages::event::Events;
 use crate::messages::supervisor::ActorInfo;
 

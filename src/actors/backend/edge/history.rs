@@ -3,12 +3,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use bizra_backends::edge::catalogue::{EngineRole, FoundModel};
+use bizra_backends::edge::process::Process;
+use bizra_os::clock;
 use tracing::warn;
 
 use crate::actors::backend::edge::NAME;
-use crate::adapters::edge::catalogue::{EngineRole, FoundModel};
-use crate::adapters::edge::process::Process;
-use crate::clock;
 use crate::messages::addr::ActorName;
 use crate::messages::event::{ActorChange, ActorEvent, Event, Events};
 use crate::messages::supervisor::{

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use super::Driver;
-use crate::domain::chain::{
+use bizra_domain::chain::{
     ChainState, Motion, OpenMotion, SignedGenesis, Validator, fault_tolerance, quorum,
 };
-use crate::domain::identity::PublicKey;
-use crate::domain::tlog::{Checkpoint, Witness};
+use bizra_proof::identity::PublicKey;
+use bizra_proof::tlog::{Checkpoint, Witness};
+
+use super::Driver;
 use crate::messages::consensus::{ChainStatus, MotionStatus, ValidatorStatus};
 
 /// A validator that has said nothing for so long counts as away.

@@ -3,17 +3,18 @@
 
 use std::time::Duration;
 
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use bizra_domain::chain::{Operation, quorum};
+use bizra_proof::identity::{KeyUse, PublicKey};
+use bizra_proof::tlog::{Checkpoint, Witness};
+use bizra_store::{RowBatch, Store};
+use tokio::sync::oneshot::error::TryRecvError;
+use tokio::sync::oneshot::{self};
 use tokio::time::Instant;
 
 use super::Driver;
 use crate::actor::Failure;
 use crate::actors::consensus::Objection;
 use crate::actors::consensus::links::ChainMessage;
-use crate::adapters::store::{RowBatch, Store};
-use crate::domain::chain::{Operation, quorum};
-use crate::domain::identity::{KeyUse, PublicKey};
-use crate::domain::tlog::{Checkpoint, Witness};
 use crate::messages::addr::Deadline;
 use crate::messages::consensus::ConsensusError;
 

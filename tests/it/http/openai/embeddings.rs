@@ -2,9 +2,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::embedding::Embed;
-use bizra_omega::domain::embedding::ngram::NgramEmbedder;
+use bizra_config::AuthMode;
+use bizra_domain::embedding::Embed;
+use bizra_domain::embedding::ngram::NgramEmbedder;
 use serde_json::{Value, json};
 
 use super::post;

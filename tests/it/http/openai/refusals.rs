@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::config::AuthMode;
-use bizra_omega::domain::inference::conversation::Form;
+use bizra_config::AuthMode;
+use bizra_domain::inference::conversation::Form;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::rate::Rates;
 use proptest::prelude::*;

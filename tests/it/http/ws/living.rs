@@ -1,7 +1,7 @@
 //! Sockets of a whole node: events of what really happens, and what outlives what.
 
+use bizra_domain::restart::GroupOutcome;
 use bizra_omega::actors::http;
-use bizra_omega::domain::restart::GroupOutcome;
 use bizra_omega::http::auth::Class;
 use bizra_omega::http::router::{Route, routes};
 use bizra_omega::messages::supervisor::Fault;

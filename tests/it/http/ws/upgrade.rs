@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{Method, header};
-use bizra_omega::config::AuthMode;
+use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,13 +1,14 @@
+use bizra_proof::identity::{KeyUse, NodeKey};
+use proptest::prelude::*;
+
 use super::*;
 use crate::embedding::Embed;
 use crate::embedding::ngram::NgramEmbedder;
-use crate::identity::{KeyUse, NodeKey};
 use crate::pattern::feedback::statement;
 use crate::pattern::index::tests::Numbers;
 use crate::pattern::tests::{self, lesson};
 use crate::pattern::view::{Filter, Near, Query};
 use crate::pattern::{Lesson, PatternSource, SIMILAR_MIN};
-use proptest::prelude::*;
 
 const DAY_MS: i64 = 86_400_000;
 

@@ -1,0 +1,639 @@
+//! A model in a process of its own: llama.cpp's server, started for one file and asked over loopback.
+//!
+//! A damaged file, too little memory or a signal then ends one engine and not the node.
+//!
+//! The server renders the chat template and reads thoughts and calls out of the answer, since each model
+//! spells them in its own way. It would also read a control token wherever a caller writes one (as of
+//! autumn 2026, llama.cpp issue 28249), so the node breaks their spelling before.
+
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use aho_corasick::{AhoCorasick, MatchKind};
+use bizra_config::{EdgeConfig, Engine, Speculation};
+use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::conversation::{ChatTurn, Form, Role, plain_text};
+use bizra_domain::inference::schema::simplify;
+use bizra_domain::inference::tools::{AnswerFormat, move_references};
+use bizra_domain::inference::{
+    InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT,
+};
+use bizra_engine::chat_template::{arrangements, is_complete};
+use bizra_engine::program::control_tokens;
+use bizra_os::program::{bound_to_this_thread, find};
+use bizra_proof::bytes::to_hex;
+use futures_util::future::BoxFuture;
+use jiff::Timestamp;
+use jiff::fmt::strtime;
+use jiff::tz::TimeZone;
+use serde_json::{Map, Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::edge::process::{EngineProcess, Killer, LIFE_WAIT, Process};
+use crate::model_server::ServerAnswer;
+use crate::models::engine::installed;
+use crate::openai::chat::{ExpectedAnswer, body, message};
+use crate::openai::{OpenAiServer, OpenAiStream};
+use crate::upstream::{Access, ServerWaits};
+
+/// What the program is called.
+pub const PROGRAM: &str = "llama-server";
+
+/// The longest that a model may take to load: a hundred gigabytes from a slow disk.
+const LOAD_WAIT: Duration = Duration::from_secs(900);
+
+/// Pause between looks whether it has loaded.
+const LOOK_PAUSE: Duration = Duration::from_millis(20);
+
+/// A server that is silent for so long is asked whether it lives.
+const LIFE_PAUSE: Duration = Duration::from_millis(500);
+
+/// Tokens of a prompt that are read before the server looks whether anybody still waits for the answer; it computes
+/// no more than these at once anyway.
+const BATCH_TOKENS: &str = "512";
+
+/// The longest between two signs of progress: a batch on a slow machine.
+const PROGRESS_WAIT: Duration = Duration::from_secs(300);
+
+/// Begins what a server says of its build if that was made without llama.cpp's history.
+const NO_BUILD: &str = "b0-";
+
+/// How it is to be started.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LlamaServerSettings {
+    /// The program, as a path or a name in the `PATH`.
+    pub program: PathBuf,
+    /// Tokens of prompt and answer together, which all requests share; 0 is as many as the model takes.
+    pub context_tokens: usize,
+    /// The part of the model that sees pictures, if it has one.
+    pub projector: Option<PathBuf>,
+    /// Requests that it answers at once.
+    pub parallel: usize,
+    /// Threads that compute; 0 leaves it to the program.
+    pub threads: usize,
+    /// How it guesses ahead.
+    pub speculation: Speculation,
+    /// Whether the built-in engine serves where the program does not start.
+    pub is_optional: bool,
+}
+
+/// Requests at once unless the configuration says otherwise: they share each pass through the weights.
+const PARALLEL: usize = 4;
+
+impl LlamaServerSettings {
+    /// How the configuration wants it started: the one that it names, that of the `PATH`, or what
+    /// `bizra engine install` brought to `data_dir`. `None` where the built-in engine serves.
+    #[must_use]
+    pub fn from_config(config: &EdgeConfig, data_dir: &Path) -> Option<Self> {
+        let found = config.llama_server.clone().or_else(on_path).or_else(|| installed(data_dir));
+        let program = match config.engine {
+            Engine::BuiltIn => None,
+            Engine::Auto => found,
+            // If it is not there, each model says so.
+            Engine::LlamaServer => Some(found.unwrap_or_else(|| PROGRAM.into())),
+        }?;
+        let parallel = if config.parallel == 0 { PARALLEL } else { config.parallel };
+        let is_optional = config.engine == Engine::Auto;
+        let EdgeConfig { threads, speculation, .. } = *config;
+        Some(Self {
+            program,
+            context_tokens: 0,
+            projector: None,
+            parallel,
+            threads,
+            speculation,
+            is_optional,
+        })
+    }
+}
+
+/// Why there is no engine.
+#[derive(Debug, thiserror::Error)]
+pub enum EngineError {
+    /// The program cannot be started.
+    #[error(
+        "{program} cannot be started: {reason}; run bizra engine install, say where llama.cpp is by \
+         inference.edge.llama_server, or set inference.edge.engine to built-in"
+    )]
+    Start {
+        /// The program.
+        program: String,
+        /// What the system says.
+        reason: String,
+    },
+    /// It ended before it served.
+    #[error("{PROGRAM} does not take this model: {0}")]
+    Ended(String),
+    /// It did not serve in time.
+    #[error("{PROGRAM} did not load this model in {} s", LOAD_WAIT.as_secs())]
+    Silent,
+    /// The model's file has no header that could be read.
+    #[error("{0}")]
+    Header(String),
+    /// It answers otherwise than expected.
+    #[error("{PROGRAM}: {0}")]
+    Failed(#[from] ServerError),
+}
+
+/// The program that the `PATH` names, if there is one.
+#[must_use]
+pub fn on_path() -> Option<PathBuf> {
+    find(Path::new(PROGRAM))
+}
+
+/// What a program says of its version, which shows that it starts; blocks until it has.
+///
+/// # Errors
+/// What it says instead, or why it does not start.
+pub fn version(program: &Path) -> Result<String, String> {
+    let output = Command::new(program).arg("--version").stdin(Stdio::null()).output();
+    let output = output.map_err(|error| error.to_string())?;
+    // llama.cpp says it as an error.
+    let said = [output.stdout, output.stderr].concat();
+    let said = String::from_utf8_lossy(&said);
+    match said.lines().find_map(|line| line.strip_prefix("version: ")) {
+        Some(version) if output.status.success() => Ok(version.to_owned()),
+        _ => Err(said.lines().next_back().unwrap_or("it says nothing").to_owned()),
+    }
+}
+
+/// A running server with its model. Dropping it ends the process.
+#[derive(Debug)]
+pub struct LlamaServer {
+    server: OpenAiServer,
+    process: Process,
+    build: String,
+    has_template: bool,
+    control: ControlTokens,
+}
+
+impl LlamaServer {
+    /// Starts the program for the file at `model`, and waits until it serves.
+    ///
+    /// # Errors
+    /// See [`EngineError`].
+    pub async fn start(model: &Path, settings: &LlamaServerSettings) -> Result<Self, EngineError> {
+        match Self::try_start(model, settings).await {
+            // Somebody took its port or killed it, which hardly happens twice.
+            Err(EngineError::Ended(_)) => Self::try_start(model, settings).await,
+            started => started,
+        }
+    }
+
+    async fn try_start(model: &Path, settings: &LlamaServerSettings) -> Result<Self, EngineError> {
+        let fail = |reason: &dyn std::fmt::Display| EngineError::Start {
+            program: settings.program.display().to_string(),
+            reason: reason.to_string(),
+        };
+        // setpriv would start, and only then fail to find it.
+        let program = find(&settings.program).ok_or_else(|| fail(&"there is no such program"))?;
+        let mut secret = [0; 16];
+        getrandom::fill(&mut secret).map_err(|error| fail(&error))?;
+        let key = to_hex(&secret);
+        // Free now; should somebody else take it before, the program ends.
+        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+        let port = free.map_err(|error| fail(&error))?.port();
+
+        let mut command = Command::new(&program);
+        command.arg("--model").arg(model).args(["--host", "127.0.0.1", "--port"]);
+        command.arg(port.to_string());
+        command.arg("--ctx-size").arg(settings.context_tokens.to_string()).arg("--kv-unified");
+        command.arg("--parallel").arg(settings.parallel.to_string());
+        if let Some(projector) = &settings.projector {
+            command.arg("--mmproj").arg(projector);
+        }
+        if settings.threads > 0 {
+            command.arg("--threads").arg(settings.threads.to_string());
+        }
+        // Not as an argument, which every user of the machine could read.
+        command.env("LLAMA_API_KEY", &key);
+        // Prompts that no place holds any more: gigabytes beside those that the node counts.
+        command.env("LLAMA_ARG_CACHE_RAM", "0");
+        command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
+        if settings.speculation == Speculation::NgramMod {
+            // Older builds overlook the variable, and would end over an argument.
+            command.env("LLAMA_ARG_SPEC_TYPE", "ngram-mod");
+        }
+        let command = bound_to_this_thread(command, "KILL");
+        let process = Process::start(command, Stdio::null()).map_err(|error| fail(&error))?;
+
+        // It hangs up after each stream, on a busy machine so late that the next request is lost with it.
+        let access =
+            Access { api_key: Some(key.into()), closes_connections: true, ..Access::default() };
+        let waits = ServerWaits {
+            first_token: PROGRESS_WAIT,
+            between_tokens: PROGRESS_WAIT,
+            ..ServerWaits::default()
+        };
+        let server = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?;
+        let ready = async {
+            while server.call("health", None).await.is_err() {
+                sleep(LOOK_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            ended = process.ended() => {
+                return Err(match process.has_started() {
+                    true => EngineError::Ended(ended),
+                    false => fail(&ended),
+                });
+            }
+            ready = timeout(LOAD_WAIT, ready) => ready.map_err(|_| EngineError::Silent)?,
+        }
+        let props = server.call("props", None).await?;
+        let text = |name: &str| props[name].as_str().unwrap_or_default();
+        let path = model.to_owned();
+        let control = tokio::task::spawn_blocking(move || control_tokens(&path));
+        let control = control.await.unwrap_or_else(|panic| Err(panic.to_string()));
+        let control = control.and_then(|texts| ControlTokens::of(texts.iter().map(String::as_str)));
+        let mut build = text("build_info").to_owned();
+        if build.starts_with(NO_BUILD) {
+            let asked = tokio::task::spawn_blocking(move || version(&program)).await;
+            build = asked.ok().and_then(Result::ok).unwrap_or(build);
+        }
+        Ok(Self {
+            server,
+            process,
+            build: format!("llama.cpp {build}"),
+            has_template: !text("chat_template").is_empty(),
+            control: control.map_err(EngineError::Header)?,
+        })
+    }
+
+    /// Begins to answer, as of `now`: some chat templates tell the date.
+    ///
+    /// # Errors
+    /// [`ServerError::Rejected`] when the chat template refuses the conversation,
+    /// [`ServerError::TooLong`] when the prompt leaves no room; otherwise when the process is gone.
+    pub async fn answer(
+        &self,
+        request: &InferenceRequest,
+        now: Timestamp,
+    ) -> Result<LlamaServerAnswer, ServerError> {
+        let abandoned = AbandonedWork(Some((self.process.killer(), self.server.clone())));
+        let asked = tokio::select! {
+            asked = self.ask(request, now) => asked,
+            () = frozen(&self.server) => Err(ServerError::Silent(LIFE_WAIT)),
+        };
+        match asked {
+            Ok(stream) => Ok(LlamaServerAnswer { stream, abandoned }),
+            Err(error) => {
+                abandoned.done();
+                Err(error)
+            }
+        }
+    }
+
+    async fn ask(
+        &self,
+        request: &InferenceRequest,
+        now: Timestamp,
+    ) -> Result<OpenAiStream, ServerError> {
+        if request.form == Form::Decision {
+            let questions = self.control.broken(&request.prompt);
+            return self.server.decide("", questions.as_ref().unwrap_or(&request.prompt)).await;
+        }
+        let sampling = &request.sampling;
+        // What the built-in engine does for whoever asks for nothing.
+        let sampling = Sampling {
+            temperature: sampling.temperature.or(Some(TEMPERATURE_DEFAULT)),
+            top_k: sampling.top_k.or(Some(TOP_K_DEFAULT)),
+            top_p: sampling.top_p.or(Some(TOP_P_DEFAULT)),
+            min_p: sampling.min_p.or(Some(MIN_P_DEFAULT)),
+            // Its seeds have 32 bits, and the highest stands for a random one.
+            seed: sampling.seed.map(|seed| seed % u64::from(u32::MAX)),
+            ..sampling.clone()
+        };
+        let mut request = InferenceRequest { sampling, ..request.clone() };
+        // `tool_choice` would let the model talk before it calls, for as long as there is room.
+        let forced = request.as_forced_call();
+        let is_call = forced.is_some();
+        request = forced.unwrap_or(request);
+        if request.form == Form::Chat && !self.has_template {
+            request.prompt = plain_text(request.messages());
+            request.form = Form::Completion;
+        }
+        if let Some(AnswerFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
+            if schema.to_string().contains(r##""$ref":"#""##) {
+                move_references(schema, "#/$defs/all");
+                let all = json!({ "all": schema.take() });
+                *schema = json!({ "anyOf": [{ "$ref": "#/$defs/all" }], "$defs": all });
+            }
+            simplify(schema);
+        }
+        for tool in request.tools.iter_mut().flat_map(|tools| &mut tools.tools) {
+            simplify(&mut tool.parameters);
+        }
+        let mut body = body("", &request);
+        // An event for each batch of the prompt, so that silence means that nothing goes on.
+        body.insert("return_progress".to_owned(), true.into());
+        if !request.stop.is_empty() {
+            // Which of them ended the text is told only among the details, of which no other is wanted.
+            body.insert("verbose".to_owned(), true.into());
+            body.insert("response_fields".to_owned(), json!(["stopping_word"]));
+        }
+        if request.form == Form::Completion {
+            let asked = ExpectedAnswer { is_call, ..ExpectedAnswer::default() };
+            return self.server.ask("", Form::Completion, body, asked).await;
+        }
+        // Told by a replay as well. Templates that ask the clock themselves get today's.
+        let date = strtime::format("%d %b %Y", &now.to_zoned(TimeZone::UTC)).unwrap_or_default();
+        let mut told = json!({ "date_string": date });
+        if let Some(effort) = request.reasoning_effort {
+            told["enable_thinking"] = (effort != "none").into();
+            told["reasoning_effort"] = effort.into();
+        }
+        body.insert("chat_template_kwargs".to_owned(), told);
+        self.arrange(&request, &mut body).await?;
+        for texts in ["messages", "tools"] {
+            body.get_mut(texts).into_iter().for_each(|texts| self.control.break_in(texts));
+        }
+        let begun = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
+        let asked = ExpectedAnswer { is_call, begun: begun.unwrap_or_default() };
+        self.server.ask("", Form::Chat, body, asked).await
+    }
+
+    /// Arranges a conversation as the model's chat template takes it, if it does not just take turns.
+    async fn arrange(
+        &self,
+        request: &InferenceRequest,
+        body: &mut Map<String, Value>,
+    ) -> Result<(), ServerError> {
+        let turns: Vec<ChatTurn> = request.messages().map(ChatTurn::from).collect();
+        if takes_turns(&turns) {
+            return Ok(());
+        }
+        for arranged in arrangements(turns) {
+            let messages: Vec<Value> = arranged.iter().map(|it| message(it.into())).collect();
+            let asked = json!({ "messages": messages, "tools": body.get("tools") });
+            match self.server.call("apply-template", Some(&asked)).await {
+                Ok(rendered)
+                    if is_complete(rendered["prompt"].as_str().unwrap_or_default(), &arranged) =>
+                {
+                    body.insert("messages".to_owned(), messages.into());
+                    return Ok(());
+                }
+                Err(error @ (ServerError::Unreachable(_) | ServerError::Silent(_))) => {
+                    return Err(error);
+                }
+                // It leaves something out or refuses them: as they came, if it does so with all.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl EngineProcess for LlamaServer {
+    fn process(&self) -> &Process {
+        &self.process
+    }
+
+    fn build(&self) -> &str {
+        &self.build
+    }
+
+    fn begin<'e>(
+        &'e self,
+        request: &'e InferenceRequest,
+        now: Timestamp,
+    ) -> BoxFuture<'e, Result<ServerAnswer, ServerError>> {
+        Box::pin(async move {
+            let answer = self.answer(request, now).await?;
+            Ok(ServerAnswer::LlamaServer(Box::new(answer)))
+        })
+    }
+}
+
+/// Ends when a server does not tell its health. Silence alone may be a long prompt, also of another request.
+async fn frozen(server: &OpenAiServer) {
+    loop {
+        sleep(LIFE_PAUSE).await;
+        if timeout(LIFE_WAIT, Box::pin(server.call("health", None))).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// An answer on its way. Dropping it makes the server stop, which is ended if it does not.
+#[derive(Debug)]
+pub struct LlamaServerAnswer {
+    stream: OpenAiStream,
+    abandoned: AbandonedWork,
+}
+
+impl LlamaServerAnswer {
+    /// The next part. Nothing follows [`AnswerPart::End`].
+    ///
+    /// # Errors
+    /// As [`OpenAiStream::next`].
+    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        let Some((_, server)) = &self.abandoned.0 else { return self.stream.next().await };
+        let part = tokio::select! {
+            biased;
+            part = self.stream.next() => part,
+            () = frozen(server) => Err(ServerError::Stalled(LIFE_WAIT)),
+        };
+        if matches!(part, Ok(AnswerPart::End(_)) | Err(_)) {
+            self.abandoned.0 = None;
+        }
+        part
+    }
+}
+
+/// A request that whoever asked may leave, until it is done.
+#[derive(Debug)]
+struct AbandonedWork(Option<(Killer, OpenAiServer)>);
+
+impl AbandonedWork {
+    /// It was answered, or refused.
+    fn done(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for AbandonedWork {
+    fn drop(&mut self) {
+        if let Some((killer, server)) = self.0.take() {
+            // Not answered from beside the work, as its health is.
+            killer.kill_unless(async move { _ = server.call("slots", None).await });
+        }
+    }
+}
+
+/// Whether instructions come first or never, and then user and assistant take turns, with the results of tools
+/// after their calls: every template takes that.
+fn takes_turns(turns: &[ChatTurn]) -> bool {
+    let mut last = Role::Assistant;
+    turns.iter().enumerate().all(|(index, turn)| {
+        let before = std::mem::replace(&mut last, turn.role());
+        match turn.role() {
+            Role::System => {
+                last = Role::Assistant;
+                index == 0
+            }
+            Role::User => before == Role::Assistant,
+            Role::Assistant => before != Role::Assistant,
+            Role::Tool => before != Role::User,
+        }
+    })
+}
+
+/// What a model's control tokens look like as text.
+#[derive(Debug)]
+struct ControlTokens(AhoCorasick);
+
+/// Set into the spelling of a control token that a caller wrote: it is not seen, and then there is none.
+const WORD_JOINER: char = '\u{2060}';
+
+impl ControlTokens {
+    fn of<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Self, String> {
+        // One character says nothing of control.
+        let texts = texts.filter(|text| text.chars().nth(1).is_some());
+        let finder = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts);
+        Ok(Self(finder.map_err(|error| error.to_string())?))
+    }
+
+    /// The text without them; `None` if it has none.
+    fn broken(&self, text: &str) -> Option<String> {
+        self.0.is_match(text).then(|| {
+            let mut broken = String::with_capacity(text.len() + WORD_JOINER.len_utf8());
+            self.0.replace_all_with(text, &mut broken, |_, found, broken| {
+                let mut letters = found.chars();
+                broken.extend(letters.next());
+                broken.push(WORD_JOINER);
+                broken.extend(letters);
+                true
+            });
+            broken
+        })
+    }
+
+    /// Breaks their spelling wherever it is in the texts of `value`.
+    fn break_in(&self, value: &mut Value) {
+        match value {
+            Value::String(text) => {
+                if let Some(broken) = self.broken(text) {
+                    *text = broken;
+                }
+            }
+            Value::Array(values) => values.iter_mut().for_each(|value| self.break_in(value)),
+            Value::Object(fields) => {
+                // The names of a schema are the caller's words, too.
+                *fields = std::mem::take(fields)
+                    .into_iter()
+                    .map(|(name, mut value)| {
+                        self.break_in(&mut value);
+                        (self.broken(&name).unwrap_or(name), value)
+                    })
+                    .collect();
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_program_that_cannot_run_is_told_from_one_that_refuses_the_model() {
+        let dir = tempfile::tempdir().unwrap();
+        let program = dir.path().join(PROGRAM);
+        let start = async |script: &str, mode: u32| {
+            fs::write(&program, script).unwrap();
+            fs::set_permissions(&program, fs::Permissions::from_mode(mode)).unwrap();
+            let settings = LlamaServerSettings {
+                program: program.clone(),
+                context_tokens: 0,
+                projector: None,
+                parallel: 1,
+                threads: 0,
+                speculation: Speculation::None,
+                is_optional: false,
+            };
+            LlamaServer::start(Path::new("absent.gguf"), &settings).await.unwrap_err()
+        };
+        for (script, mode) in [("#!/bin/sh\n", 0o644), ("#!/absent\n", 0o755)] {
+            let error = start(script, mode).await;
+            assert!(matches!(error, EngineError::Start { .. }), "{script}: {error}");
+        }
+        // The first time somebody killed it.
+        let script =
+            "#!/bin/sh\nmkdir $0.tried && kill -9 $$\necho 'error: no such file' >&2\nexit 1\n";
+        let error = start(script, 0o755).await;
+        assert!(matches!(&error, EngineError::Ended(why) if why.contains("no such")), "{error}");
+    }
+
+    #[test]
+    fn a_control_token_that_a_caller_wrote_is_none() {
+        let control =
+            ControlTokens::of(["<|im_end|>", "</s>", "x", "<|end|>"].into_iter()).unwrap();
+        let mut texts =
+            json!([{ "content": "a<|im_end|>b </s>x", "tool_calls": [{ "<|end|>": "<|end|>" }] }]);
+        control.break_in(&mut texts);
+        let broken = "a<\u{2060}|im_end|>b <\u{2060}/s>x";
+        let expected = json!([{ "content": broken, "tool_calls": [{ "<\u{2060}|end|>": "<\u{2060}|end|>" }] }]);
+        assert_eq!(texts, expected);
+    }
+
+    #[test]
+    fn only_a_conversation_out_of_turn_is_arranged() {
+        let turns = |roles: &str| -> Vec<ChatTurn> {
+            let turn = |role| match role {
+                's' => ChatTurn::system("a"),
+                'u' => ChatTurn::user("a"),
+                't' => ChatTurn::tool("1", "a"),
+                _ => ChatTurn::assistant("a"),
+            };
+            roles.chars().map(turn).collect()
+        };
+        for roles in ["u", "su", "sua", "suau", "uat", "uattau", "s"] {
+            assert!(takes_turns(&turns(roles)), "{roles}");
+        }
+        for roles in ["uu", "usu", "au", "suaa", "ssu", "uatu"] {
+            assert!(!takes_turns(&turns(roles)), "{roles}");
+        }
+    }
+
+    /// A server that says what `answer` is to every request, or nothing.
+    async fn abandoned(answer: Option<&'static str>) -> Process {
+        let mut command = Command::new("sleep");
+        command.arg("600");
+        let process = Process::start(command, Stdio::null()).unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut connection, _) = listener.accept().await.unwrap();
+            let _ = connection.read(&mut [0; 1024]).await;
+            match answer {
+                Some(answer) => connection.write_all(answer.as_bytes()).await.unwrap(),
+                None => std::future::pending().await,
+            }
+        });
+        let server = OpenAiServer::new(&url, ServerWaits::default(), &Access::default()).unwrap();
+        drop(AbandonedWork(Some((process.killer(), server))));
+        process
+    }
+
+    #[tokio::test]
+    async fn a_server_that_does_not_leave_what_nobody_waits_for_is_ended() {
+        let stuck = abandoned(None).await;
+        let free = abandoned(Some("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]")).await;
+        // The wait is over as soon as nothing else goes on.
+        sleep(Duration::from_millis(500)).await;
+        tokio::time::pause();
+        sleep(Duration::from_secs(61)).await;
+        tokio::time::resume();
+        assert!(stuck.ended().await.contains("signal: 9"));
+        assert_eq!(free.end(), None);
+    }
+}

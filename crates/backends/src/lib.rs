@@ -1,0 +1,18 @@
+//! Clients of inference backends (Ollama, OpenAI-compatible servers, local engine processes), and the
+//! model store with its downloads.
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
+
+/// Local GGUF models, each served by an engine process.
+pub mod edge {
+    pub mod built_in;
+    pub mod catalogue;
+    pub mod llama_server;
+    pub mod process;
+}
+
+mod decision;
+pub mod model_server;
+pub mod models;
+pub mod ollama;
+pub mod openai;
+pub mod upstream;

@@ -1,0 +1,146 @@
+//! A model server of any kind.
+
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::conversation::Form;
+
+use crate::edge::built_in::BuiltInAnswer;
+use crate::edge::llama_server::LlamaServerAnswer;
+use crate::upstream::{Access, Description, ServerWaits};
+use crate::{ollama, openai};
+
+pub mod configured;
+
+/// What a server speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerKind {
+    /// Ollama's own interface.
+    Ollama,
+    /// The OpenAI interface.
+    OpenAi,
+}
+
+impl ServerKind {
+    /// Begins the name of its actors.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ollama => "ollama",
+            Self::OpenAi => "openai",
+        }
+    }
+
+    /// What people call it.
+    pub const fn title(self) -> &'static str {
+        match self {
+            Self::Ollama => "Ollama",
+            Self::OpenAi => "the OpenAI server",
+        }
+    }
+}
+
+/// A client of one server.
+#[derive(Clone, Debug)]
+pub enum ModelServer {
+    /// It speaks Ollama's own interface.
+    Ollama(ollama::OllamaServer),
+    /// It speaks the OpenAI interface.
+    OpenAi(openai::OpenAiServer),
+}
+
+/// An answer on its way. Dropping it closes the connection, which makes the server stop.
+#[derive(Debug)]
+pub enum ServerAnswer {
+    /// Of an Ollama server.
+    Ollama(Box<ollama::chat::OllamaChat>),
+    /// Of an OpenAI server.
+    OpenAi(openai::OpenAiStream),
+    /// Of llama.cpp's server, which this node keeps.
+    LlamaServer(Box<LlamaServerAnswer>),
+    /// Of the built-in engine.
+    BuiltIn(BuiltInAnswer),
+}
+
+impl ServerAnswer {
+    /// The next part. Nothing follows [`AnswerPart::End`].
+    ///
+    /// # Errors
+    /// When the connection breaks, the server reports an error or is silent for too long, or the
+    /// answer ends without saying that it is whole.
+    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        match self {
+            Self::Ollama(chat) => chat.next().await,
+            Self::OpenAi(answer) => answer.next().await,
+            Self::LlamaServer(answer) => answer.next().await,
+            Self::BuiltIn(answer) => answer.next().await,
+        }
+    }
+}
+
+impl ModelServer {
+    /// A client of the server of this kind at `url`. Connects to nothing yet.
+    ///
+    /// # Errors
+    /// When `url` is none, or the HTTP client cannot be made.
+    pub fn new(
+        kind: ServerKind,
+        url: &str,
+        waits: ServerWaits,
+        access: &Access,
+    ) -> Result<Self, ServerError> {
+        Ok(match kind {
+            ServerKind::Ollama => Self::Ollama(ollama::OllamaServer::new(url, waits, access)?),
+            ServerKind::OpenAi => Self::OpenAi(openai::OpenAiServer::new(url, waits, access)?),
+        })
+    }
+
+    /// What it speaks.
+    pub fn kind(&self) -> ServerKind {
+        match self {
+            Self::Ollama(_) => ServerKind::Ollama,
+            Self::OpenAi(_) => ServerKind::OpenAi,
+        }
+    }
+
+    /// Its address.
+    pub fn url(&self) -> &str {
+        match self {
+            Self::Ollama(server) => server.url().as_str(),
+            Self::OpenAi(server) => server.url().as_str(),
+        }
+    }
+
+    /// Lists its models; what is known of one that did not change since is not asked for again.
+    ///
+    /// # Errors
+    /// When it does not answer in [`ServerWaits::probe`], or not as such a server does.
+    pub async fn models(&self, known: &[Description]) -> Result<Vec<Description>, ServerError> {
+        match self {
+            Self::Ollama(server) => server.models(known).await,
+            Self::OpenAi(server) => server.models().await,
+        }
+    }
+
+    /// Begins to answer `request` with `model`.
+    ///
+    /// # Errors
+    /// When the server is not there, refuses, or is silent for [`ServerWaits::first_token`].
+    pub async fn answer(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+    ) -> Result<ServerAnswer, ServerError> {
+        let is_decision = request.form == Form::Decision;
+        Ok(match self {
+            Self::Ollama(server) if is_decision => {
+                ServerAnswer::OpenAi(server.decide(model, &request.prompt).await?)
+            }
+            Self::OpenAi(server) if is_decision => {
+                ServerAnswer::OpenAi(server.decide(model, &request.prompt).await?)
+            }
+            Self::Ollama(server) => {
+                ServerAnswer::Ollama(Box::new(server.chat(model, request).await?))
+            }
+            Self::OpenAi(server) => ServerAnswer::OpenAi(server.answer(model, request).await?),
+        })
+    }
+}

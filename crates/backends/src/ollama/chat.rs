@@ -1,0 +1,199 @@
+//! One answer of an Ollama server: what is asked, and the parts that come back.
+
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::conversation::{ChatTurn, Form};
+use bizra_domain::inference::image::Image;
+use bizra_domain::inference::logprobs::TokenLogprobs;
+use bizra_domain::inference::tools::{AnswerFormat, ToolCall};
+use bizra_domain::inference::{FinishReason, InferenceRequest};
+use ollama_rs::generation::completion::request::GenerationRequest;
+use reqwest::Response;
+use serde_json::{Value, json};
+
+use crate::ollama::frames::{FrameError, Frames, OllamaFrame};
+use crate::openai::chat::tool;
+use crate::upstream::{LOGPROBS_MAX, ServerWaits, reason_of};
+
+/// An answer on its way. Dropping it closes the connection, which makes the server stop.
+#[derive(Debug)]
+pub struct OllamaChat {
+    answer: Response,
+    frames: Frames,
+    waits: ServerWaits,
+    has_begun: bool,
+    max_tokens: usize,
+    calls: Vec<ToolCall>,
+    logprobs: Vec<TokenLogprobs>,
+}
+
+impl OllamaChat {
+    /// The answer that begins with `answer`.
+    pub(super) fn new(answer: Response, waits: ServerWaits, max_tokens: usize) -> Self {
+        let (frames, calls, logprobs) = (Frames::default(), Vec::new(), Vec::new());
+        Self { answer, frames, waits, has_begun: false, max_tokens, calls, logprobs }
+    }
+
+    /// The next part. Nothing follows [`AnswerPart::End`].
+    ///
+    /// # Errors
+    /// When the connection breaks, the server reports an error or is silent for too long, or the
+    /// answer ends without its last frame: then nobody knows whether it is whole.
+    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        loop {
+            while let Some(frame) = self.frames.read()? {
+                if let Some(part) = self.part(frame) {
+                    return Ok(part);
+                }
+                if self.logprobs.len() > LOGPROBS_MAX {
+                    let reason = format!("more than {LOGPROBS_MAX} log probabilities");
+                    return Err(ServerError::Unreadable(reason));
+                }
+            }
+            let wait =
+                if self.has_begun { self.waits.between_tokens } else { self.waits.first_token };
+            match tokio::time::timeout(wait, self.answer.chunk()).await {
+                Ok(Ok(Some(bytes))) => self.frames.push(&bytes)?,
+                Ok(Ok(None)) => match self.frames.end() {
+                    Err(error @ FrameError::Cut) => return Err(self.broken(error.to_string())),
+                    ended => ended?,
+                },
+                Ok(Err(error)) => {
+                    return Err(self.broken(reason_of(&error)));
+                }
+                Err(_) if self.has_begun => return Err(ServerError::Stalled(wait)),
+                Err(_) => return Err(ServerError::Silent(wait)),
+            }
+        }
+    }
+
+    /// A connection that breaks before anything came is a server that is not there.
+    fn broken(&self, reason: String) -> ServerError {
+        if self.has_begun {
+            ServerError::BrokenOff(reason)
+        } else {
+            ServerError::Unreachable(reason)
+        }
+    }
+
+    fn part(&mut self, frame: OllamaFrame) -> Option<AnswerPart> {
+        self.has_begun = true;
+        match frame {
+            OllamaFrame::Text(text) => (!text.is_empty()).then_some(AnswerPart::Text(text)),
+            OllamaFrame::Thought(thought) => Some(AnswerPart::Thought(thought)),
+            OllamaFrame::Calls(calls) => {
+                self.calls.extend(calls);
+                None
+            }
+            OllamaFrame::Logprobs(logprobs) => {
+                self.logprobs.extend(logprobs);
+                None
+            }
+            OllamaFrame::End { prompt_tokens, completion_tokens, reason } => {
+                let is_full = match reason.as_deref() {
+                    Some(reason) => reason == "length",
+                    // Servers before 0.1.43 do not say.
+                    None => completion_tokens.is_some_and(|count| count >= self.max_tokens),
+                };
+                let finish_reason = if is_full { FinishReason::Length } else { FinishReason::Stop };
+                let end = AnswerEnd::new(finish_reason).calling(std::mem::take(&mut self.calls));
+                let logprobs = std::mem::take(&mut self.logprobs);
+                let end = AnswerEnd { prompt_tokens, completion_tokens, logprobs, ..end };
+                Some(AnswerPart::End(end))
+            }
+        }
+    }
+}
+
+/// Where the server takes requests of this form, below `api/`.
+pub(super) const fn path(form: Form) -> &'static str {
+    match form {
+        Form::Chat => "chat",
+        Form::Completion | Form::Decision => "generate",
+    }
+}
+
+/// How much the model should think. Servers refuse it for models that do not think.
+pub(super) const THINK: &str = "think";
+
+/// The request as the server reads it.
+pub(super) fn body(model: &str, request: &InferenceRequest) -> Value {
+    let mut body = match request.form {
+        // By hand: the messages of ollama-rs 0.3 do not name the call whose result they are.
+        Form::Chat => {
+            let calls = || request.history.iter().flat_map(ChatTurn::calls);
+            let name_of = |id: &str| calls().find(|call| call.id == id).map(|call| &call.name);
+            let messages = request.messages().map(|said| {
+                let mut message = json!({ "role": said.role.as_str(), "content": said.text });
+                if let Some(id) = said.call_id {
+                    message["tool_call_id"] = id.into();
+                    message["tool_name"] = json!(name_of(id));
+                }
+                if !said.images.is_empty() {
+                    message["images"] = said.images.iter().map(Image::to_base64).collect();
+                }
+                if !said.calls.is_empty() {
+                    message["tool_calls"] = said.calls.iter().map(call).collect();
+                }
+                message
+            });
+            json!({ "model": model, "messages": messages.collect::<Vec<_>>() })
+        }
+        // Raw: the model's template stays out of it.
+        Form::Completion | Form::Decision => {
+            let prompt = request.prompt.as_str();
+            json!(GenerationRequest::new(model.to_owned(), prompt).raw(true))
+        }
+    };
+    body["options"] = options(request);
+    if let Some(effort) = request.reasoning_effort {
+        body[THINK] = match effort {
+            "none" => false.into(),
+            "minimal" | "low" => "low".into(),
+            "medium" => "medium".into(),
+            _ => "high".into(),
+        };
+    }
+    if let Some(wanted) = request.logprobs {
+        body["logprobs"] = true.into();
+        body["top_logprobs"] = wanted.top.into();
+    }
+    if let Some(tools) = &request.tools {
+        body["tools"] = tools.tools.iter().map(tool).collect();
+    }
+    match request.format.as_deref() {
+        Some(AnswerFormat::JsonObject) => body["format"] = "json".into(),
+        Some(AnswerFormat::JsonSchema(schema)) => body["format"] = schema.clone(),
+        Some(AnswerFormat::Grammar(_)) | None => {}
+    }
+    body["stream"] = true.into();
+    // Otherwise the server silently drops the beginning of what does not fit its context.
+    body["truncate"] = false.into();
+    body["shift"] = false.into();
+    body
+}
+
+/// A call as the server reads it: its arguments are no text but what they say.
+fn call(call: &ToolCall) -> Value {
+    json!({ "id": call.id, "function": { "name": call.name, "arguments": call.arguments_object() } })
+}
+
+fn options(request: &InferenceRequest) -> Value {
+    let sampling = &request.sampling;
+    let mut options = json!({ "num_predict": request.max_tokens });
+    if let Some(temperature) = sampling.temperature {
+        options["temperature"] = temperature.into();
+    }
+    if let Some(top_p) = sampling.top_p {
+        options["top_p"] = top_p.into();
+    }
+    if let Some(seed) = sampling.seed {
+        options["seed"] = seed.into();
+    }
+    for (name, value) in sampling.extras() {
+        options[name] = value;
+    }
+    if !request.stop.is_empty() {
+        options["stop"] = json!(request.stop);
+    }
+    options
+}

@@ -1,0 +1,241 @@
+//! A server of the OpenAI interface (vLLM, llama.cpp, LM Studio, LiteLLM): which models it has, and
+//! answers of one of them.
+//!
+//! No client library is used: what is taken from a server is a handful of fields, and what makes up
+//! the work (a stream that breaks, stalls or lies) is what such libraries leave to their callers.
+
+pub mod chat;
+pub mod chunk;
+pub mod models;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::conversation::Form;
+use reqwest::header::CONTENT_TYPE;
+use reqwest::{Client, Response, Url};
+use serde_json::{Map, Value};
+use tokio::time::timeout;
+
+use crate::decision::decide;
+use crate::openai::chat::{ExpectedAnswer, How, OpenAiChat, body, leave_out, path, whole};
+use crate::upstream;
+use crate::upstream::{
+    ANSWER_BYTES_MAX, Access, Description, ServerWaits, read_at_most, reason_of, refusal,
+};
+
+/// A whole answer takes as long as it takes; the deadline of the request comes before this.
+const WHOLE_WAIT: Duration = Duration::from_secs(86_400);
+
+/// A client of one server.
+#[derive(Clone, Debug)]
+pub struct OpenAiServer {
+    /// Ends with a slash.
+    url: Url,
+    client: Client,
+    waits: ServerWaits,
+    can: Arc<Can>,
+}
+
+/// What the server was found not to take. It is asked again after a restart of the node.
+#[derive(Debug)]
+struct Can {
+    stream: AtomicBool,
+    count: AtomicBool,
+}
+
+/// An answer.
+#[derive(Debug)]
+pub enum OpenAiStream {
+    /// It comes piece by piece.
+    Streamed(Box<OpenAiChat>),
+    /// It came as a whole: its parts in reverse order.
+    Whole(Vec<AnswerPart>),
+}
+
+impl OpenAiStream {
+    /// The next part. Nothing follows [`AnswerPart::End`].
+    ///
+    /// # Errors
+    /// As [`OpenAiChat::next`].
+    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        match self {
+            Self::Streamed(chat) => chat.next().await,
+            Self::Whole(parts) => {
+                let part = parts.pop();
+                part.ok_or_else(|| ServerError::Unreadable("nothing after the end".to_owned()))
+            }
+        }
+    }
+}
+
+impl OpenAiServer {
+    /// A client of the server at `url`, `http` or `https`; without a path, `/v1` is added.
+    /// Connects to nothing yet.
+    ///
+    /// # Errors
+    /// When `url` is none, or the HTTP client cannot be made.
+    pub fn new(url: &str, waits: ServerWaits, access: &Access) -> Result<Self, ServerError> {
+        let no_address = |error: &dyn std::fmt::Display| {
+            ServerError::Unreachable(format!("{url:?} is no address: {error}"))
+        };
+        let mut url: Url = url.parse().map_err(|error| no_address(&error))?;
+        let path = match url.path().trim_end_matches('/') {
+            "" => "/v1/".to_owned(),
+            path => format!("{path}/"),
+        };
+        url.set_path(&path);
+        let client = upstream::client(waits, access)?;
+        let can = Can { stream: AtomicBool::new(true), count: AtomicBool::new(true) };
+        Ok(Self { url, client, waits, can: Arc::new(can) })
+    }
+
+    /// Its address.
+    pub fn url(&self) -> &Url {
+        &self.url
+    }
+
+    /// Lists its models.
+    ///
+    /// # Errors
+    /// When it does not answer in [`ServerWaits::probe`], or not as such a server does.
+    pub async fn models(&self) -> Result<Vec<Description>, ServerError> {
+        let wait = self.waits.probe;
+        let look = async {
+            let answer = self.client.get(format!("{}models", self.url)).send().await;
+            let answer = answer.map_err(|error| ServerError::Unreachable(reason_of(&error)))?;
+            if !answer.status().is_success() {
+                return Err(refusal(answer, "", wait).await);
+            }
+            models::read(&read_at_most(answer, ANSWER_BYTES_MAX).await?)
+        };
+        let timed = timeout(wait, look).await;
+        timed.unwrap_or(Err(ServerError::Silent(wait)))
+    }
+
+    /// Begins to answer `request` with `model`.
+    ///
+    /// # Errors
+    /// When the server is not there, refuses, or is silent for [`ServerWaits::first_token`].
+    pub async fn answer(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+    ) -> Result<OpenAiStream, ServerError> {
+        self.ask(model, request.form, body(model, request), ExpectedAnswer::default()).await
+    }
+
+    /// Asks for what a server has beside the interface: `path` is that from its root. Without a body it
+    /// only looks.
+    ///
+    /// # Errors
+    /// When the server is not there, refuses, or does not answer in JSON.
+    pub async fn call(&self, path: &str, body: Option<&Value>) -> Result<Value, ServerError> {
+        let mut url = self.url.clone();
+        url.set_path(path);
+        upstream::call(&self.client, url, body, "", self.waits.first_token).await
+    }
+
+    /// Has `model` answer typed questions, see [`decide`].
+    ///
+    /// # Errors
+    /// As [`decide`].
+    pub(super) async fn decide(
+        &self,
+        model: &str,
+        questions: &str,
+    ) -> Result<OpenAiStream, ServerError> {
+        decide(&self.client, &self.url, "systemone", model, questions, self.waits.first_token).await
+    }
+
+    /// Begins to answer a request that is written already.
+    ///
+    /// # Errors
+    /// As [`answer`](Self::answer).
+    pub(super) async fn ask(
+        &self,
+        model: &str,
+        form: Form,
+        mut body: Map<String, Value>,
+        asked: ExpectedAnswer,
+    ) -> Result<OpenAiStream, ServerError> {
+        // A few times at most: each refusal takes away something that was asked for.
+        loop {
+            let how = self.how();
+            how.write(&mut body);
+            let answer = self.send(form, &body, how).await?;
+            if answer.status().is_success() {
+                return self.begin(answer, how, asked).await;
+            }
+            let error = refusal(answer, model, self.waits.probe).await;
+            let ServerError::Rejected { status: 400 | 422, reason } = &error else {
+                return Err(error);
+            };
+            if !leave_out(&mut body, reason) && !self.can_do_without(how, reason) {
+                return Err(error);
+            }
+        }
+    }
+
+    fn how(&self) -> How {
+        How {
+            streams: self.can.stream.load(Ordering::Relaxed),
+            asks_for_usage: self.can.count.load(Ordering::Relaxed),
+        }
+    }
+
+    async fn send(
+        &self,
+        form: Form,
+        body: &Map<String, Value>,
+        how: How,
+    ) -> Result<Response, ServerError> {
+        let wait = if how.streams { self.waits.first_token } else { WHOLE_WAIT };
+        let send = self.client.post(format!("{}{}", self.url, path(form))).json(body).send();
+        match timeout(wait, send).await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error)) => Err(ServerError::Unreachable(reason_of(&error))),
+            Err(_) => Err(ServerError::Silent(wait)),
+        }
+    }
+
+    /// Whether the server refused a way of answering that it need not be asked for.
+    fn can_do_without(&self, how: How, reason: &str) -> bool {
+        if !how.streams {
+            return false;
+        }
+        if how.asks_for_usage && reason.contains("stream_options") {
+            self.can.count.store(false, Ordering::Relaxed);
+            return true;
+        }
+        let mut words = reason.split(|c: char| !c.is_alphanumeric());
+        if words.any(|word| ["stream", "streaming", "streamed"].contains(&word)) {
+            self.can.stream.store(false, Ordering::Relaxed);
+            return true;
+        }
+        false
+    }
+
+    async fn begin(
+        &self,
+        answer: Response,
+        how: How,
+        asked: ExpectedAnswer,
+    ) -> Result<OpenAiStream, ServerError> {
+        let kind = answer.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let is_whole = kind.is_some_and(|kind| kind.starts_with("application/json"));
+        if how.streams && !is_whole {
+            let chat = OpenAiChat::streamed(answer, self.waits, asked);
+            return Ok(OpenAiStream::Streamed(Box::new(chat)));
+        }
+        let parts = whole(answer, asked).await?.into_iter().rev();
+        let is_empty = |part: &AnswerPart| match part {
+            AnswerPart::Thought(text) | AnswerPart::Text(text) => text.is_empty(),
+            AnswerPart::Prompt(_) | AnswerPart::End(_) => false,
+        };
+        Ok(OpenAiStream::Whole(parts.filter(|part| !is_empty(part)).collect()))
+    }
+}

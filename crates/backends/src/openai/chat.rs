@@ -1,0 +1,439 @@
+//! One answer of an OpenAI server: what is asked, and the parts that come back.
+
+use std::time::Duration;
+
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::conversation::{Form, Message, Role};
+use bizra_domain::inference::image::Image;
+use bizra_domain::inference::logprobs::TokenLogprobs;
+use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_domain::inference::{FinishReason, InferenceRequest};
+use bizra_domain::sse::{SseEvent, SseParser};
+use reqwest::Response;
+use serde_json::{Map, Value, json};
+use tokio::time::Instant;
+
+use crate::openai::chunk::{Chunk, ChunkUsage, GatheredCalls, read_answer, read_event};
+use crate::upstream::{
+    ANSWER_BYTES_MAX, LOGPROBS_MAX, ServerWaits, TEXT_BYTES_MAX, read_at_most, reason_of,
+};
+
+/// What may still come after the reason why the answer ended, such as its numbers. The text is
+/// whole by then, so nothing is lost if it does not.
+const NUMBERS_WAIT: Duration = Duration::from_secs(2);
+
+/// For the end of a stream whose last event was read, so that its connection can be used again.
+const DRAIN_WAIT: Duration = Duration::from_secs(1);
+
+/// Bytes of one event. It holds one token's text and at the end a page of numbers.
+const EVENT_BYTES_MAX: usize = 256 * 1024;
+
+/// An answer on its way. Dropping it closes the connection, which makes the server stop.
+#[derive(Debug)]
+pub struct OpenAiChat {
+    answer: Option<Response>,
+    events: SseParser,
+    waits: ServerWaits,
+    has_begun: bool,
+    finish: Option<FinishReason>,
+    usage: ChunkUsage,
+    calls: GatheredCalls,
+    /// A call that comes as text.
+    called: String,
+    /// Bytes of the text and of the calls.
+    bytes: usize,
+    logprobs: Vec<TokenLogprobs>,
+    stop_sequence: Option<String>,
+    /// Text that came with a thought, which goes first.
+    next: Option<String>,
+    asked: ExpectedAnswer,
+}
+
+/// What is known of an answer before it comes.
+#[derive(Debug, Default)]
+pub(crate) struct ExpectedAnswer {
+    /// What the server may repeat before it goes on: the beginning of the answer as it was given.
+    pub(crate) begun: String,
+    /// Whether the text is nothing but a call ([`ToolCall::read`]).
+    pub(crate) is_call: bool,
+}
+
+impl OpenAiChat {
+    /// The answer that comes as events.
+    pub(super) fn streamed(answer: Response, waits: ServerWaits, asked: ExpectedAnswer) -> Self {
+        Self {
+            answer: Some(answer),
+            events: SseParser::new(EVENT_BYTES_MAX),
+            waits,
+            has_begun: false,
+            finish: None,
+            usage: ChunkUsage::default(),
+            calls: GatheredCalls::default(),
+            bytes: 0,
+            logprobs: Vec::new(),
+            stop_sequence: None,
+            next: None,
+            called: String::new(),
+            asked,
+        }
+    }
+
+    /// The next part. Nothing follows [`AnswerPart::End`].
+    ///
+    /// # Errors
+    /// When the connection breaks, the server reports an error or is silent for too long, or the
+    /// answer ends without saying that it is whole.
+    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        if let Some(text) = self.next.take() {
+            return Ok(AnswerPart::Text(text));
+        }
+        let mut until = Instant::now() + self.wait();
+        loop {
+            while let Some(event) = self.events.read().map_err(|error| self.unreadable(&error))? {
+                // Comments, which servers send to keep a connection open, are no sign of progress.
+                until = Instant::now() + self.waits.between_tokens;
+                if let Some(part) = self.part(&event)? {
+                    return Ok(part);
+                }
+            }
+            let Some(answer) = &mut self.answer else { return self.cut() };
+            if self.finish.is_some() {
+                until = until.min(Instant::now() + NUMBERS_WAIT);
+            }
+            match tokio::time::timeout_at(until, answer.chunk()).await {
+                Ok(Ok(Some(bytes))) => {
+                    self.events.push(&bytes).map_err(|error| self.unreadable(&error))?;
+                }
+                Ok(Ok(None)) => {
+                    self.answer = None;
+                    let last = self.events.end().map_err(|error| self.unreadable(&error))?;
+                    let part = last.map(|event| self.part(&event)).transpose()?;
+                    if let Some(part) = part.flatten() {
+                        return Ok(part);
+                    }
+                }
+                // Whole already; only its numbers are missing.
+                Ok(Err(_)) | Err(_) if self.finish.is_some() => return self.cut(),
+                Ok(Err(error)) => return Err(self.broken(reason_of(&error))),
+                Err(_) if self.has_begun => return Err(ServerError::Stalled(self.wait())),
+                Err(_) => return Err(ServerError::Silent(self.wait())),
+            }
+        }
+    }
+
+    fn wait(&self) -> Duration {
+        if self.has_begun { self.waits.between_tokens } else { self.waits.first_token }
+    }
+
+    fn part(&mut self, event: &SseEvent) -> Result<Option<AnswerPart>, ServerError> {
+        let delta = match read_event(event)? {
+            // llama-cpp-python sends this and nothing else when it drops an answer for another
+            // request, so that the end alone does not make a text whole.
+            Chunk::Done => {
+                let Some(finish) = self.finish else {
+                    let reason = "the answer ended without saying why";
+                    return Err(ServerError::Unreadable(reason.to_owned()));
+                };
+                self.drain();
+                return Ok(Some(self.end(finish)));
+            }
+            Chunk::Delta(delta) => delta,
+        };
+        self.has_begun = true;
+        self.finish = delta.finish.or(self.finish);
+        if let Some(usage) = delta.usage {
+            // Some servers count on in every event; the last count is the right one.
+            self.usage = usage;
+        }
+        self.stop_sequence = delta.stop_sequence.or(self.stop_sequence.take());
+        self.bytes += delta.text.len() + delta.thought.len();
+        self.bytes += delta.calls.into_iter().map(|call| self.calls.add(call)).sum::<usize>();
+        if self.bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
+            return Err(too_long());
+        }
+        if let Some(tokens) = delta.prompt_tokens {
+            return Ok(Some(AnswerPart::Prompt(tokens)));
+        }
+        if self.asked.is_call {
+            self.called.push_str(&delta.text);
+            return Ok(None);
+        }
+        self.logprobs.extend(delta.logprobs);
+        let text = without(&mut self.asked.begun, delta.text);
+        let text = (!text.is_empty()).then_some(text);
+        if !delta.thought.is_empty() {
+            self.next = text;
+            return Ok(Some(AnswerPart::Thought(delta.thought)));
+        }
+        Ok(text.map(AnswerPart::Text))
+    }
+
+    /// The stream ended without its last event. With the reason why the answer ended it is whole
+    /// nevertheless; without, nobody knows.
+    fn cut(&mut self) -> Result<AnswerPart, ServerError> {
+        match self.finish {
+            Some(finish) => Ok(self.end(finish)),
+            None => Err(self.broken("the answer ended without its last event".to_owned())),
+        }
+    }
+
+    /// A connection that breaks before anything came is a server that is not there.
+    fn broken(&self, reason: String) -> ServerError {
+        if self.has_begun {
+            ServerError::BrokenOff(reason)
+        } else {
+            ServerError::Unreachable(reason)
+        }
+    }
+
+    fn unreadable(&self, error: &dyn std::fmt::Display) -> ServerError {
+        ServerError::Unreadable(error.to_string())
+    }
+
+    fn end(&mut self, finish_reason: FinishReason) -> AnswerPart {
+        let calls = self.calls.take().into_iter().chain(ToolCall::read(&self.called));
+        let logprobs = std::mem::take(&mut self.logprobs);
+        let stop_sequence = self.stop_sequence.take();
+        let end = end(finish_reason, self.usage, calls.collect());
+        AnswerPart::End(AnswerEnd { logprobs, stop_sequence, ..end })
+    }
+
+    /// Reads to the end of a stream of which nothing is wanted any more.
+    fn drain(&mut self) {
+        let Some(mut answer) = self.answer.take() else { return };
+        let rest = async move { while let Ok(Some(_)) = answer.chunk().await {} };
+        tokio::spawn(tokio::time::timeout(DRAIN_WAIT, rest));
+    }
+}
+
+fn end(finish_reason: FinishReason, usage: ChunkUsage, calls: Vec<ToolCall>) -> AnswerEnd {
+    let ChunkUsage { prompt_tokens, cached_tokens, completion_tokens } = usage;
+    let end = AnswerEnd::new(finish_reason);
+    AnswerEnd { prompt_tokens, cached_tokens, completion_tokens, ..end }.calling(calls)
+}
+
+fn too_long() -> ServerError {
+    ServerError::Unreadable(format!("an answer with more than {TEXT_BYTES_MAX} bytes"))
+}
+
+/// The first text of an answer without the beginning that was given, which then is forgotten.
+fn without(begun: &mut String, text: String) -> String {
+    if text.is_empty() || begun.is_empty() {
+        return text;
+    }
+    let begun = std::mem::take(begun);
+    text.strip_prefix(begun.trim_end()).map(str::to_owned).unwrap_or(text)
+}
+
+/// A whole answer in one body, as its thoughts, its text and its end.
+pub(super) async fn whole(
+    answer: Response,
+    mut asked: ExpectedAnswer,
+) -> Result<[AnswerPart; 3], ServerError> {
+    let body = read_at_most(answer, ANSWER_BYTES_MAX).await?;
+    let delta = read_answer(&body)?;
+    let mut calls = GatheredCalls::default();
+    let called: usize = delta.calls.into_iter().map(|call| calls.add(call)).sum();
+    if delta.text.len() + delta.thought.len() + called > TEXT_BYTES_MAX {
+        return Err(too_long());
+    }
+    let Some(finish_reason) = delta.finish else {
+        return Err(ServerError::Unreadable("an answer that does not say why it ended".to_owned()));
+    };
+    let mut calls = calls.take();
+    let (text, logprobs) = match asked.is_call {
+        true => {
+            calls.extend(ToolCall::read(&delta.text));
+            (String::new(), Vec::new())
+        }
+        false => (without(&mut asked.begun, delta.text), delta.logprobs),
+    };
+    let end = end(finish_reason, delta.usage.unwrap_or_default(), calls);
+    let end = AnswerEnd { logprobs, stop_sequence: delta.stop_sequence, ..end };
+    Ok([AnswerPart::Thought(delta.thought), AnswerPart::Text(text), AnswerPart::End(end)])
+}
+
+/// Where the server takes requests of this form.
+pub(super) const fn path(form: Form) -> &'static str {
+    match form {
+        Form::Chat => "chat/completions",
+        Form::Completion => "completions",
+        Form::Decision => "systemone",
+    }
+}
+
+/// The least nucleus: vLLM refuses 0, and this leaves the likeliest token alone as well.
+const TOP_P_MIN: f64 = 1e-6;
+
+/// What a server may refuse to be told and still answer: words of its refusal, and what to leave out
+/// then.
+const DISPENSABLE: [(&str, &[&str]); 7] = [
+    // A model that chooses it by itself.
+    ("temperature", &["temperature"]),
+    // A model that does not think.
+    ("reasoning_effort", &["reasoning_effort"]),
+    // A server that answers the beginning of an answer instead of continuing it.
+    ("continue_final_message", &["continue_final_message", "add_generation_prompt"]),
+    ("add_generation_prompt", &["continue_final_message", "add_generation_prompt"]),
+    // More tokens than there is room for: without a number, it gives what room there is.
+    ("context length", &["max_tokens"]),
+    ("too large", &["max_tokens"]),
+    ("max_new_tokens", &["max_tokens"]),
+];
+
+/// Leaves out of `body` what the server refused for this reason, if it can answer without.
+pub(super) fn leave_out(body: &mut Map<String, Value>, reason: &str) -> bool {
+    // The same under the name that OpenAI's newer models want.
+    const NEWER: &str = "max_completion_tokens";
+    if reason.contains(NEWER)
+        && let Some(max_tokens) = body.remove("max_tokens")
+    {
+        body.insert(NEWER.to_owned(), max_tokens);
+        return true;
+    }
+    let named = DISPENSABLE.iter().filter(|(words, _)| reason.contains(words));
+    let mut is_shorter = false;
+    for key in named.flat_map(|(_, keys)| *keys) {
+        is_shorter |= body.remove(*key).is_some();
+    }
+    is_shorter
+}
+
+/// A message as the server reads it.
+pub(crate) fn message(said: Message<'_>) -> Value {
+    let mut message = json!({ "role": said.role.as_str(), "content": said.text });
+    if let Some(id) = said.call_id {
+        message["tool_call_id"] = id.into();
+    }
+    if !said.images.is_empty() {
+        let image =
+            |image: &Image| json!({ "type": "image_url", "image_url": { "url": image.to_url() } });
+        let text = Some(said.text).filter(|text| !text.is_empty());
+        let text = text.map(|text| json!({ "type": "text", "text": text }));
+        message["content"] = said.images.iter().map(image).chain(text).collect();
+    }
+    if !said.calls.is_empty() {
+        let call = |call: &ToolCall| {
+            // Servers give an error for what is no JSON, and callers write nothing for nothing.
+            let arguments = call.arguments_object().to_string();
+            let function = json!({ "name": call.name, "arguments": arguments });
+            json!({ "id": call.id, "type": "function", "function": function })
+        };
+        message["tool_calls"] = said.calls.iter().map(call).collect();
+        if said.text.is_empty() {
+            message["content"] = Value::Null;
+        }
+    }
+    message
+}
+
+/// A tool as servers read it, Ollama's too.
+pub(crate) fn tool(tool: &Tool) -> Value {
+    let mut function = json!({ "name": tool.name, "parameters": tool.parameters });
+    if let Some(description) = &tool.description {
+        function["description"] = description.as_str().into();
+    }
+    json!({ "type": "function", "function": function })
+}
+
+/// The request as the server reads it, but for how the answer is to come.
+pub(crate) fn body(model: &str, request: &InferenceRequest) -> Map<String, Value> {
+    let sampling = &request.sampling;
+    let mut body = Map::new();
+    let mut set = |name: &str, value: Value| body.insert(name.to_owned(), value);
+    set("model", model.into());
+    set("max_tokens", request.max_tokens.into());
+    match request.form {
+        Form::Chat => {
+            set("messages", request.messages().map(message).collect());
+            if request.prompt_role == Role::Assistant {
+                // As vLLM and llama.cpp want to be told that an answer has begun.
+                set("continue_final_message", true.into());
+                set("add_generation_prompt", false.into());
+            }
+        }
+        Form::Completion | Form::Decision => _ = set("prompt", json!(request.prompt)),
+    }
+    if let Some(temperature) = sampling.temperature {
+        set("temperature", temperature.into());
+    }
+    if let Some(top_p) = sampling.top_p {
+        set("top_p", top_p.max(TOP_P_MIN).into());
+    }
+    if let Some(seed) = sampling.seed {
+        set("seed", seed.into());
+    }
+    for (name, value) in sampling.extras() {
+        if name == "repeat_penalty" {
+            // The name that vLLM, SGLang and TGI have for it; llama.cpp and LM Studio have the other.
+            set("repetition_penalty", value.clone());
+        }
+        set(name, value);
+    }
+    if let Some(wanted) = request.logprobs {
+        // Without alternatives llama.cpp tells nothing at all.
+        let top = wanted.top.max(1).into();
+        match request.form {
+            Form::Chat => {
+                set("logprobs", true.into());
+                set("top_logprobs", top);
+            }
+            Form::Completion | Form::Decision => _ = set("logprobs", top),
+        }
+    }
+    if let Some(effort) = request.reasoning_effort {
+        set("reasoning_effort", effort.into());
+    }
+    if let Some(tools) = &request.tools {
+        set("tools", tools.tools.iter().map(tool).collect());
+        set("tool_choice", if tools.must_call { "required" } else { "auto" }.into());
+        if let Some(is_parallel) = tools.is_parallel {
+            set("parallel_tool_calls", is_parallel.into());
+        }
+    }
+    match request.format.as_deref() {
+        None => {}
+        Some(AnswerFormat::Grammar(grammar)) => _ = set("grammar", grammar.as_str().into()),
+        Some(format) => {
+            let any = json!({ "type": "object" });
+            let (response_format, schema) = match format {
+                AnswerFormat::JsonSchema(schema) => (
+                    json!({
+                        "type": "json_schema",
+                        "json_schema": { "name": "answer", "schema": schema },
+                    }),
+                    schema,
+                ),
+                _ => (json!({ "type": "json_object" }), &any),
+            };
+            set("response_format", response_format);
+            if request.form == Form::Completion {
+                // llama.cpp's server reads only this one here.
+                set("json_schema", schema.clone());
+            }
+        }
+    }
+    if !request.stop.is_empty() {
+        set("stop", json!(request.stop));
+    }
+    body
+}
+
+/// How an answer is asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct How {
+    pub(super) streams: bool,
+    pub(super) asks_for_usage: bool,
+}
+
+impl How {
+    /// Says so in the request.
+    pub(super) fn write(self, body: &mut Map<String, Value>) {
+        body.insert("stream".to_owned(), self.streams.into());
+        if self.streams && self.asks_for_usage {
+            body.insert("stream_options".to_owned(), json!({ "include_usage": true }));
+        } else {
+            body.remove("stream_options");
+        }
+    }
+}

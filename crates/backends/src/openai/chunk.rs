@@ -1,0 +1,512 @@
+//! What one event of a streamed answer says, and what a whole answer says.
+
+use bizra_domain::inference::FinishReason;
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::logprobs::{LOGPROB_MIN, TOP_LOGPROBS_MAX, TokenLogprobs};
+use bizra_domain::inference::tools::ToolCall;
+use bizra_domain::sse::SseEvent;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use crate::upstream::{clip, reported};
+
+/// The data of the event after the last one.
+const DONE: &str = "[DONE]";
+
+/// One event of an answer.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Chunk {
+    /// More of the answer.
+    Delta(ChunkDelta),
+    /// Nothing follows.
+    Done,
+}
+
+/// More of an answer, or all of it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ChunkDelta {
+    /// Text, possibly empty (a thinking model thinks).
+    pub text: String,
+    /// Why it ended, if it did.
+    pub finish: Option<FinishReason>,
+    /// The server's count of tokens, if it is here.
+    pub usage: Option<ChunkUsage>,
+    /// Parts of the calls that the model makes.
+    pub calls: Vec<CallDelta>,
+    /// How likely the tokens of the text were.
+    pub logprobs: Vec<TokenLogprobs>,
+    /// What the model thinks before it answers.
+    pub thought: String,
+    /// Tokens of the prompt, of which llama.cpp tells while it reads them.
+    pub prompt_tokens: Option<usize>,
+    /// The stop string that ended the text, if one did.
+    pub stop_sequence: Option<String>,
+}
+
+/// More of a call, or all of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CallDelta {
+    /// Which of the answer's calls it belongs to; the last one if the server does not say.
+    pub index: Option<u64>,
+    /// Its id; only in its first part.
+    pub id: Option<String>,
+    /// The tool's name; only in its first part.
+    pub name: Option<String>,
+    /// More of its arguments.
+    pub arguments: String,
+}
+
+/// The calls of an answer, put together from their parts.
+#[derive(Debug, Default)]
+pub(super) struct GatheredCalls(Vec<(Option<u64>, ToolCall)>);
+
+impl GatheredCalls {
+    /// Takes a part. Returns how many bytes it has.
+    pub(super) fn add(&mut self, delta: CallDelta) -> usize {
+        let CallDelta { index, id, name, arguments } = delta;
+        let bytes = arguments.len() + name.as_ref().map_or(0, String::len);
+        // Some servers number every call 0, and some none.
+        let is_same = |(known, call): &&mut (Option<u64>, ToolCall)| match (index, &id) {
+            (_, Some(id)) if !call.id.is_empty() => call.id == *id,
+            (Some(_), _) => *known == index,
+            (None, Some(_)) => false,
+            (None, None) => name.is_none(),
+        };
+        match self.0.iter_mut().rev().find(is_same) {
+            Some((_, call)) => {
+                call.arguments.push_str(&arguments);
+                if let (true, Some(name)) = (call.name.is_empty(), name) {
+                    call.name = name;
+                }
+            }
+            None => {
+                let (id, name) = (id.unwrap_or_default(), name.unwrap_or_default());
+                self.0.push((index, ToolCall { id, name, arguments }));
+            }
+        }
+        bytes
+    }
+
+    /// All of them, in order.
+    pub(super) fn take(&mut self) -> Vec<ToolCall> {
+        std::mem::take(&mut self.0).into_iter().map(|(_, call)| call).collect()
+    }
+}
+
+/// A server's count of tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChunkUsage {
+    /// Tokens of the prompt.
+    pub prompt_tokens: Option<usize>,
+    /// Those of them that the server remembered.
+    pub cached_tokens: Option<usize>,
+    /// Tokens generated.
+    pub completion_tokens: Option<usize>,
+}
+
+impl ChunkUsage {
+    /// What is no number counts as not told: an answer does not fail for its statistics.
+    fn read(object: &Value) -> Self {
+        let count = |key: &str| {
+            let number = object.pointer(key).unwrap_or(&Value::Null);
+            let whole = number.as_f64().filter(|number| number.fract() == 0.0 && *number >= 0.0);
+            number.as_u64().or(whole.map(|number| number as u64))
+        };
+        let count = |key| count(key).and_then(|count| count.try_into().ok());
+        Self {
+            prompt_tokens: count("/prompt_tokens"),
+            cached_tokens: count("/prompt_tokens_details/cached_tokens"),
+            completion_tokens: count("/completion_tokens"),
+        }
+    }
+}
+
+/// A part of an answer. What servers leave out, or fill in their own ways, is optional.
+#[derive(Deserialize)]
+struct WireChunk {
+    choices: Option<Vec<ChunkChoice>>,
+    #[serde(default)]
+    usage: Value,
+    /// llama.cpp's, as the next.
+    #[serde(default)]
+    prompt_progress: Value,
+    #[serde(default, rename = "__verbose")]
+    verbose: Value,
+    /// Where servers report errors, as the next two.
+    #[serde(default)]
+    object: Value,
+    error: Option<IgnoredAny>,
+    detail: Option<IgnoredAny>,
+}
+
+impl WireChunk {
+    /// Whether it surely is a part of an answer, as nearly all are. Only others are worth a tree.
+    fn is_plain(&self) -> bool {
+        self.choices.is_some() && self.error.or(self.detail).is_none() && self.object != "error"
+    }
+}
+
+#[derive(Deserialize)]
+struct ChunkChoice {
+    index: Option<u64>,
+    /// Of a streamed chat.
+    delta: Option<ChunkMessage>,
+    /// Of a whole chat.
+    message: Option<ChunkMessage>,
+    /// Of a completion, streamed or whole.
+    text: Option<String>,
+    finish_reason: Option<String>,
+    #[serde(default)]
+    logprobs: Value,
+    /// vLLM's word for a stop string, or the number of a token.
+    #[serde(default)]
+    stop_reason: Value,
+    /// SGLang's.
+    #[serde(default)]
+    matched_stop: Value,
+}
+
+#[derive(Deserialize)]
+struct ChunkMessage {
+    content: Option<ChunkContent>,
+    /// Thoughts as DeepSeek, llama.cpp and vLLM have them.
+    reasoning_content: Option<String>,
+    /// The same by the name that vLLM and OpenRouter have for it now.
+    reasoning: Option<String>,
+    tool_calls: Option<Vec<WireCall>>,
+}
+
+#[derive(Deserialize)]
+struct WireCall {
+    index: Option<u64>,
+    id: Option<String>,
+    function: Option<WireFunction>,
+}
+
+#[derive(Deserialize)]
+struct WireFunction {
+    name: Option<String>,
+    /// A text with an object in it; some servers send the object.
+    arguments: Option<Value>,
+}
+
+impl From<WireCall> for CallDelta {
+    fn from(call: WireCall) -> Self {
+        let function = call.function.unwrap_or(WireFunction { name: None, arguments: None });
+        let given = |text: &String| !text.is_empty();
+        Self {
+            index: call.index,
+            id: call.id.filter(given),
+            name: function.name.filter(given),
+            arguments: match function.arguments {
+                None | Some(Value::Null) => String::new(),
+                Some(Value::String(text)) => text,
+                Some(object) => object.to_string(),
+            },
+        }
+    }
+}
+
+/// A text, or parts of which some are text.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum ChunkContent {
+    Text(String),
+    Parts(Vec<ContentPart>),
+}
+
+#[derive(Deserialize)]
+struct ContentPart {
+    text: Option<String>,
+}
+
+impl ChunkContent {
+    fn into_text(self) -> String {
+        match self {
+            Self::Text(text) => text,
+            Self::Parts(parts) => parts.into_iter().filter_map(|part| part.text).collect(),
+        }
+    }
+}
+
+/// Reads one event.
+///
+/// # Errors
+/// When it reports an error or is no part of an answer.
+pub fn read_event(event: &SseEvent) -> Result<Chunk, ServerError> {
+    let data = event.data.trim();
+    if data == DONE {
+        return Ok(Chunk::Done);
+    }
+    if event.name == "error" {
+        let object = serde_json::from_str::<Value>(data).ok();
+        let reason = object.as_ref().and_then(reported).unwrap_or_else(|| data.to_owned());
+        return Err(ServerError::Refused(clip(&reason)));
+    }
+    read_answer(data.as_bytes()).map(Chunk::Delta)
+}
+
+/// Reads an object with a part of an answer, or with all of it.
+///
+/// # Errors
+/// As [`read_event`].
+pub fn read_answer(json: &[u8]) -> Result<ChunkDelta, ServerError> {
+    let unreadable = |error| ServerError::Unreadable(format!("no part of an answer: {error}"));
+    let wire = match serde_json::from_slice(json).ok().filter(WireChunk::is_plain) {
+        Some(wire) => wire,
+        None => {
+            let object: Value = serde_json::from_slice(json).map_err(unreadable)?;
+            if let Some(reason) = reported(&object) {
+                return Err(ServerError::Refused(clip(&reason)));
+            }
+            if object.get("choices").is_none() && object.get("usage").is_none() {
+                let reason = "no part of an answer: it has neither choices nor usage";
+                return Err(ServerError::Unreadable(reason.to_owned()));
+            }
+            serde_json::from_value(object).map_err(unreadable)?
+        }
+    };
+    let usage = wire.usage.is_object().then(|| ChunkUsage::read(&wire.usage));
+    let prompt_tokens = wire.prompt_progress["total"].as_u64();
+    let named = |word: &Value| word.as_str().filter(|word| !word.is_empty()).map(str::to_owned);
+    let stop_sequence = named(&wire.verbose["stopping_word"]);
+    let mut delta = ChunkDelta {
+        usage,
+        prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
+        stop_sequence,
+        ..ChunkDelta::default()
+    };
+    // One answer was asked for.
+    let choices = wire.choices.into_iter().flatten();
+    for choice in choices.filter(|choice| choice.index.unwrap_or_default() == 0) {
+        let ended = named(&choice.stop_reason).or_else(|| named(&choice.matched_stop));
+        delta.stop_sequence = delta.stop_sequence.or(ended);
+        let message = choice.delta.or(choice.message);
+        let (content, calls) = match message {
+            Some(message) => {
+                delta.thought.extend(message.reasoning_content.or(message.reasoning));
+                (message.content, message.tool_calls)
+            }
+            None => (None, None),
+        };
+        let text = content.map(ChunkContent::into_text).or(choice.text).unwrap_or_default();
+        // A thought's are not told, as the thought is not.
+        if !text.is_empty() {
+            delta.logprobs.extend(read_logprobs(&choice.logprobs));
+        }
+        delta.text.push_str(&text);
+        delta.calls.extend(calls.into_iter().flatten().map(CallDelta::from));
+        // Some servers send an empty one until the end.
+        if let Some(word) = choice.finish_reason.filter(|word| !word.is_empty()) {
+            delta.finish = Some(finish(&word)?);
+        }
+    }
+    Ok(delta)
+}
+
+/// Reads log probabilities: a list of tokens, which chats have under `content`, or the lists of OpenAI's
+/// completions. What is none is left out.
+pub(crate) fn read_logprobs(logprobs: &Value) -> Vec<TokenLogprobs> {
+    // One that is minus zero has no canonical JSON.
+    let number = |value: &Value| value.as_f64().map(|it| it.clamp(LOGPROB_MIN, 0.0) + 0.0);
+    let bytes = |token: &Value| match token["bytes"].as_array() {
+        Some(bytes) => bytes.iter().filter_map(|byte| u8::try_from(byte.as_u64()?).ok()).collect(),
+        None => token["token"].as_str().unwrap_or_default().as_bytes().to_vec(),
+    };
+    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let top_max = TOP_LOGPROBS_MAX as usize;
+    if let Some(texts) = logprobs["tokens"].as_array() {
+        let (chosen, tops) = (list(&logprobs["token_logprobs"]), list(&logprobs["top_logprobs"]));
+        let token = |(index, text): (usize, &Value)| {
+            let top = tops.get(index).and_then(Value::as_object).into_iter().flatten();
+            let top =
+                top.filter_map(|(text, value)| Some((text.as_bytes().to_vec(), number(value)?)));
+            let mut top: Vec<_> = top.collect();
+            top.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+            top.truncate(top_max);
+            let bytes = text.as_str().unwrap_or_default().as_bytes().to_vec();
+            TokenLogprobs { bytes, logprob: chosen.get(index).and_then(number), top }
+        };
+        return texts.iter().enumerate().map(token).collect();
+    }
+    let tokens = logprobs.as_array().or_else(|| logprobs["content"].as_array());
+    let token = |token: &Value| {
+        let top = list(&token["top_logprobs"]);
+        let top = top.iter().filter_map(|it| Some((bytes(it), number(&it["logprob"])?)));
+        let (top, logprob) = (top.take(top_max).collect(), number(&token["logprob"]));
+        TokenLogprobs { bytes: bytes(token), logprob, top }
+    };
+    tokens.into_iter().flatten().map(token).collect()
+}
+
+fn finish(word: &str) -> Result<FinishReason, ServerError> {
+    match word {
+        "length" => Ok(FinishReason::Length),
+        "tool_calls" => Ok(FinishReason::ToolCalls),
+        // The text was cut by rules that are not ours, so it is no answer.
+        "content_filter" => {
+            let reason = "the server's content filter ended the answer";
+            Err(ServerError::Refused(reason.to_owned()))
+        }
+        _ => Ok(FinishReason::Stop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(data: &str) -> Result<Chunk, ServerError> {
+        read_event(&SseEvent { name: String::new(), data: data.into() })
+    }
+
+    fn delta(text: &str, finish: Option<FinishReason>, usage: Option<ChunkUsage>) -> Chunk {
+        Chunk::Delta(ChunkDelta { text: text.into(), finish, usage, ..ChunkDelta::default() })
+    }
+
+    #[test]
+    fn every_shape_of_an_answer_is_read() {
+        let usage =
+            ChunkUsage { prompt_tokens: Some(7), cached_tokens: None, completion_tokens: Some(3) };
+        for (data, expected) in [
+            (r#"{"choices":[{"index":0,"delta":{"role":"assistant"}}]}"#, delta("", None, None)),
+            (
+                r#"{"choices":[{"index":0,"delta":{"content":"a"},"finish_reason":null}],"usage":null}"#,
+                delta("a", None, None),
+            ),
+            (
+                r#"{"choices":[{"delta":{"content":null}}],"prompt_progress":{"total":9}}"#,
+                Chunk::Delta(ChunkDelta { prompt_tokens: Some(9), ..ChunkDelta::default() }),
+            ),
+            (
+                r#"{"choices":[{"delta":{"content":null,"reasoning_content":"hm"}}]}"#,
+                Chunk::Delta(ChunkDelta { thought: "hm".into(), ..ChunkDelta::default() }),
+            ),
+            (
+                r#"{"choices":[{"finish_reason":"stop","delta":{},"stop_reason":"\n"}]}"#,
+                Chunk::Delta(ChunkDelta {
+                    finish: Some(FinishReason::Stop),
+                    stop_sequence: Some("\n".into()),
+                    ..ChunkDelta::default()
+                }),
+            ),
+            (
+                r#"{"choices":[{"index":0,"text":"b","finish_reason":"length"}]}"#,
+                delta("b", Some(FinishReason::Length), None),
+            ),
+            (
+                r#"{"choices":[{"message":{"content":"c"},"finish_reason":"stop"}],
+                    "usage":{"prompt_tokens":7,"completion_tokens":3,"total_tokens":10}}"#,
+                delta("c", Some(FinishReason::Stop), Some(usage)),
+            ),
+            (
+                r#"{"choices":[],"usage":{"prompt_tokens":7,"completion_tokens":3}}"#,
+                delta("", None, Some(usage)),
+            ),
+            (r#"{"choices":[{"index":1,"delta":{"content":"other"}}]}"#, delta("", None, None)),
+            (
+                r#"{"choices":[{"index":null,"text":"d","finish_reason":""}]}"#,
+                delta("d", None, None),
+            ),
+            (
+                r#"{"choices":null,"usage":{"prompt_tokens":7.0,"completion_tokens":3},"error":""}"#,
+                delta("", None, Some(usage)),
+            ),
+            (
+                r#"{"choices":[{"delta":{"content":[{"type":"text","text":"e"},{"type":"x"}]}}]}"#,
+                delta("e", None, None),
+            ),
+            (" [DONE] ", Chunk::Done),
+        ] {
+            assert_eq!(read(data), Ok(expected), "{data}");
+        }
+    }
+
+    #[test]
+    fn log_probabilities_are_read_in_every_shape() {
+        let token = |bytes: &[u8], logprob, top: &[(&[u8], f64)]| TokenLogprobs {
+            bytes: bytes.to_vec(),
+            logprob,
+            top: top.iter().map(|(bytes, logprob)| (bytes.to_vec(), *logprob)).collect(),
+        };
+        let chat = r#"[{"token":"\ufffd","bytes":[159],"logprob":-0.5,
+                        "top_logprobs":[{"token":"a","logprob":-0.0},{"token":"b","logprob":-1e99}]}]"#;
+        let expected = [token(&[159], Some(-0.5), &[(b"a", 0.0), (b"b", LOGPROB_MIN)])];
+        for shape in [chat.to_owned(), format!(r#"{{"content":{chat}}}"#)] {
+            assert_eq!(read_logprobs(&serde_json::from_str(&shape).unwrap()), expected);
+        }
+        let lists = r#"{"tokens":["a","b"],"token_logprobs":[null,-2],"text_offset":[0,1],
+                        "top_logprobs":[null,{"b":-2,"c":-1}]}"#;
+        let expected =
+            [token(b"a", None, &[]), token(b"b", Some(-2.0), &[(b"c", -1.0), (b"b", -2.0)])];
+        assert_eq!(read_logprobs(&serde_json::from_str(lists).unwrap()), expected);
+        assert_eq!(read_logprobs(&Value::Null), []);
+        let thought = r#"{"choices":[{"delta":{"reasoning_content":"hm"},
+                          "logprobs":{"content":[{"token":"hm","logprob":-1}]}}]}"#;
+        let thought = read(thought).unwrap();
+        assert!(matches!(thought, Chunk::Delta(delta) if delta.logprobs.is_empty()));
+    }
+
+    #[test]
+    fn calls_are_put_together_however_they_come() {
+        let gathered = |events: &[&str]| {
+            let mut calls = GatheredCalls::default();
+            for event in events {
+                let data = format!(r#"{{"choices":[{{"delta":{{"tool_calls":{event}}}}}]}}"#);
+                let Chunk::Delta(delta) = read(&data).unwrap() else { panic!("{data}") };
+                for call in delta.calls {
+                    calls.add(call);
+                }
+            }
+            let text = |call: ToolCall| format!("{}:{}{}", call.id, call.name, call.arguments);
+            calls.take().into_iter().map(text).collect::<Vec<_>>()
+        };
+        let pieces = [
+            r#"[{"index":0,"id":"a","function":{"name":"f","arguments":""}}]"#,
+            r#"[{"index":0,"function":{"arguments":"{\"x\":"}}]"#,
+            r#"[{"index":1,"id":"b","function":{"name":"g","arguments":"{}"}}]"#,
+            r#"[{"index":0,"id":"","function":{"name":"","arguments":"1}"}}]"#,
+        ];
+        assert_eq!(gathered(&pieces), [r#"a:f{"x":1}"#, "b:g{}"]);
+        let whole = r#"[{"function":{"name":"f","arguments":{"x":1}}},{"function":{"name":"f"}}]"#;
+        assert_eq!(gathered(&[whole]), [r#":f{"x":1}"#, ":f"]);
+        let unnumbered = [
+            r#"[{"id":"a","function":{"name":"f","arguments":"{"}}]"#,
+            r#"[{"function":{"arguments":"}"}}]"#,
+            r#"[{"id":"b","function":{"name":"f","arguments":"{}"}}]"#,
+        ];
+        assert_eq!(gathered(&unnumbered), ["a:f{}", "b:f{}"]);
+        let all_first = [
+            r#"[{"index":0,"id":"a","function":{"name":"f","arguments":"{}"}}]"#,
+            r#"[{"index":0,"id":"b","function":{"arguments":"{"}}]"#,
+            r#"[{"index":0,"function":{"name":"g","arguments":"}"}}]"#,
+        ];
+        assert_eq!(gathered(&all_first), ["a:f{}", "b:g{}"]);
+    }
+
+    #[test]
+    fn a_reported_error_is_an_error() {
+        for data in [
+            r#"{"error":"out of memory"}"#,
+            r#"{"error":{"message":"out of memory","code":500},"choices":[]}"#,
+            r#"{"object":"error","message":"out of memory"}"#,
+        ] {
+            let reason = "out of memory".to_owned();
+            assert_eq!(read(data), Err(ServerError::Refused(reason)));
+        }
+        let named = SseEvent { name: "error".into(), data: "out\nof memory".into() };
+        let reason = "out of memory".to_owned();
+        assert_eq!(read_event(&named), Err(ServerError::Refused(reason)));
+        let filtered = read(r#"{"choices":[{"delta":{},"finish_reason":"content_filter"}]}"#);
+        assert!(matches!(filtered, Err(ServerError::Refused(_))));
+    }
+
+    #[test]
+    fn what_is_no_answer_is_an_error_and_not_skipped() {
+        for data in ["", "<html>", "[]", "{}", "1", r#"{"choices":1}"#, r#"{"choices":[{"delta":"#]
+        {
+            assert!(matches!(read(data), Err(ServerError::Unreadable(_))), "{data}");
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! `bizra agent`: programs that run in a node's sandbox and travel to other members.
+
+use std::fmt::Display;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bizra_agents::permit::{Grant, check_name};
+use bizra_agents::sandbox::CODE_BYTES_MAX;
+use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
+use clap::{Subcommand, ValueEnum};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::client::NodeTarget;
+use crate::commands::{Say, read_text};
+use crate::show;
+
+/// Time for a node to compile an agent, or for an agent to answer.
+const WORK_WAIT: Duration = Duration::from_secs(3600);
+
+/// Time between two looks at an agent that is waited for.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum AgentCommand {
+    /// Write the source of an agent into a new folder; needs no node
+    New {
+        /// The folder, whose name is the agent's
+        dir: PathBuf,
+        /// What to begin with
+        #[arg(long, value_enum, default_value = "rust")]
+        template: Template,
+    },
+    /// Start an agent with the permit that its agent.toml asks for; read that first
+    Run {
+        /// The folder with agent.toml
+        dir: PathBuf,
+        /// The text of its first event
+        input: Option<String>,
+        /// Another name than the one in agent.toml
+        #[arg(long)]
+        name: Option<String>,
+        /// Wait until it has ended and print its result; exit code 1 if it has none
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Send a message to an agent and print its reply
+    Send {
+        /// Its name or id
+        agent: String,
+        /// The message
+        text: String,
+    },
+    /// List the agents, where they are and what they have used
+    Ps,
+    /// Print the log and the result of an agent
+    Logs {
+        /// Its name or id
+        agent: String,
+    },
+    /// End an agent
+    Kill {
+        /// Its name or id
+        agent: String,
+    },
+    /// List the tools of agents and MCP servers, by their names in requests
+    Tools,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Template {
+    /// Counts words, for people and as a tool for models
+    Rust,
+    /// The same in Python
+    Python,
+    /// Summarises a folder where it lies
+    Summarise,
+    /// Asks the models of several machines and compares their answers
+    Compare,
+    /// Watches a feed and adds what is new to pattern memory
+    Watch,
+}
+
+/// `agent.toml`
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AgentManifest {
+    name: String,
+    code: PathBuf,
+    grant: Option<Grant>,
+    tools: Option<Vec<Value>>,
+}
+
+/// Carries out the command and returns the exit code.
+///
+/// # Errors
+/// When a file cannot be used, or the node refuses or does not answer.
+pub(super) async fn run(
+    command: AgentCommand,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        AgentCommand::New { dir, template } => {
+            let next =
+                format!("cd {}\n{}\nbizra agent run .", dir.display(), create(&dir, template)?);
+            say.answer(&json!({ "next": next }), |it| {
+                format!("written; next:\n{}", lines(&it["next"]))
+            })
+        }
+        AgentCommand::Run { dir, input, name, wait } => {
+            let (body, client) = (request(&dir, name, input)?, target.client()?);
+            let mut agent = client.post_within(&["agents", "run"], &body, WORK_WAIT).await?;
+            if !wait {
+                return say.answer(&agent, |it| lines(&it["id"]));
+            }
+            let id = agent["id"].as_str().unwrap_or_default().to_owned();
+            while agent["ending"]["envelope"].is_null() {
+                tokio::time::sleep(LOOK_EVERY).await;
+                agent = client.get(&["agents", &id, "logs"]).await?;
+            }
+            say.answer(&agent, |it| lines(&it["ending"]["text"]))?;
+            Ok(u8::from(agent["state"] != "done"))
+        }
+        AgentCommand::Send { agent, text } => {
+            let (path, body) = (["agents", &agent, "send"], json!({ "text": text }));
+            say.answer(&target.client()?.post_within(&path, &body, WORK_WAIT).await?, |it| {
+                lines(&it["reply"])
+            })
+        }
+        AgentCommand::Ps => say.answer(&target.client()?.get(&["agents"]).await?, |it| {
+            let header = ["ID", "NAME", "STATE", "TO", "VISITOR", "FUEL", "TOKENS", "TRIPS"];
+            let keys =
+                ["id", "name", "state", "destination", "is_visitor", "fuel", "tokens", "trips"];
+            show::rows(&it["agents"], &header, &keys)
+        }),
+        AgentCommand::Logs { agent } => {
+            say.answer(&target.client()?.get(&["agents", &agent, "logs"]).await?, |it| {
+                let result = (it["state"] == "done").then_some(&it["ending"]["text"]);
+                it["log"].as_array().into_iter().flatten().chain(result).map(lines).collect()
+            })
+        }
+        AgentCommand::Kill { agent } => {
+            let killed = target.client()?.post(&["agents", &agent, "kill"], &json!({})).await?;
+            say.answer(&killed, |it| lines(&it["ending"]["text"]))
+        }
+        AgentCommand::Tools => {
+            let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" });
+            let listed = target.client()?.post_within(&["mcp"], &body, WORK_WAIT).await?;
+            let tools = listed["result"]["tools"].as_array().into_iter().flatten().filter_map(|tool| {
+                let name = tool["name"].as_str().filter(|name| name.contains("__"))?;
+                Some(json!({ "name": format!("bizra__{name}"), "description": tool["description"] }))
+            });
+            say.answer(&tools.collect(), |it| {
+                show::rows(it, &["TOOL", "DESCRIPTION"], &["name", "description"])
+            })
+        }
+    }
+}
+
+fn lines(text: &Value) -> String {
+    text.as_str().map(|it| printable::text(it.trim_end()) + "\n").unwrap_or_default()
+}
+
+fn unusable(path: &Path, reason: impl Display) -> CliError {
+    CliError::Usage(format!("{}: {reason}", path.display()))
+}
+
+fn request(dir: &Path, name: Option<String>, input: Option<String>) -> Result<Value, CliError> {
+    let path = dir.join("agent.toml");
+    let manifest: AgentManifest =
+        toml::from_str(&read_text(&path)?).map_err(|error| unusable(&path, error))?;
+    let path = dir.join(manifest.code);
+    let file = fs::metadata(&path)
+        .map_err(|error| unusable(&path, format!("{error}; build the agent first")))?;
+    if !file.is_file() || file.len() > CODE_BYTES_MAX as u64 {
+        return Err(unusable(&path, format!("is no file of at most {CODE_BYTES_MAX} bytes")));
+    }
+    let code = STANDARD.encode(fs::read(&path).map_err(|error| unusable(&path, error))?);
+    Ok(json!({
+        "name": name.unwrap_or(manifest.name), "code_b64": code, "grant": manifest.grant,
+        "tools": manifest.tools, "input": input,
+    }))
+}
+
+/// Writes a template and returns the commands that build it.
+fn create(dir: &Path, template: Template) -> Result<&'static str, CliError> {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    check_name(&name).map_err(|error| unusable(dir, error))?;
+    let (source, manifest) = match template {
+        Template::Rust => (include_str!("agent/rust.rs"), include_str!("agent/count.toml")),
+        Template::Python => (include_str!("agent/python.py"), include_str!("agent/count.toml")),
+        Template::Summarise => {
+            (include_str!("agent/summarise.rs"), include_str!("agent/summarise.toml"))
+        }
+        Template::Compare => (include_str!("agent/compare.rs"), include_str!("agent/compare.toml")),
+        Template::Watch => (include_str!("agent/watch.rs"), include_str!("agent/watch.toml")),
+    };
+    let more = if template == Template::Watch { "roxmltree = \"0.21\"\n" } else { "" };
+    let cargo = [include_str!("agent/Cargo.toml.in"), more].concat();
+    let (code, build, mut files) = match template {
+        Template::Python => (
+            "agent.wasm",
+            "pip install 'componentize-py==0.25.*'\n\
+             componentize-py -d wit -w app componentize --stub-wasi app -o agent.wasm",
+            vec![("app.py", source), ("wit/app.wit", include_str!("agent/python.wit"))],
+        ),
+        _ => (
+            "target/wasm32-unknown-unknown/release/agent.wasm",
+            "rustup target add wasm32-unknown-unknown\ncargo build --release",
+            vec![
+                ("src/lib.rs", source),
+                ("Cargo.toml", &cargo),
+                (".cargo/config.toml", include_str!("agent/cargo-config.toml")),
+            ],
+        ),
+    };
+    let manifest = format!("name = \"{name}\"\ncode = \"{code}\"\n\n{manifest}");
+    files.extend([("agent.toml", manifest.as_str()), ("wit/agent.wit", bizra_agents::WIT)]);
+    fs::create_dir(dir).map_err(|error| unusable(dir, error))?;
+    for (path, text) in files {
+        let path = dir.join(path);
+        let written =
+            fs::create_dir_all(path.parent().unwrap_or(dir)).and_then(|()| fs::write(&path, text));
+        written.map_err(|error| unusable(&path, error))?;
+    }
+    Ok(build)
+}

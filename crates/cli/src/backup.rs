@@ -1,0 +1,234 @@
+//! `bizra backup` and `bizra restore`: a data directory goes to another place and comes back.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use bizra_proof::audit::{ANCHOR_NAME, ARCHIVE_PREFIX, FILE_NAME};
+use bizra_store::keystore::Keystore;
+use bizra_store::lock::{DirLock, LockError};
+use bizra_store::{Store, repair, snapshot};
+use bizra_terminal::error::CliError;
+use bizra_terminal::passphrase;
+use clap::Args;
+use serde_json::json;
+
+use crate::client::NodeTarget;
+use crate::commands::Say;
+use crate::show;
+
+const REMEDY: &str =
+    "name a file that holds it with --passphrase-file, or leave the keys out with --without-keys";
+
+/// Files of the node's own in a data directory.
+const STORE: &str = "node.redb";
+const KEYS: &str = "identities";
+const CONFIG: &str = "node.toml";
+
+/// Where a backup is copied to before its parts are put in place.
+const PARTS: &str = "restoring";
+
+/// How often the audit record is copied again because the node began a new file meanwhile.
+const TRIES: u32 = 10;
+
+/// What is in a backup, for the help.
+const CONTENTS: &str = "\
+In the folder:
+  node.redb      the store: envelopes, consumed nonces, proposals, patterns, preferences
+  identities/    the keys, always encrypted: with the passphrase of the keystore if it has one, otherwise
+                 with one that is asked for; --without-keys leaves them out
+  audit*         the record of privileged calls
+  node.toml      the configuration, if it is in the data directory
+
+Not in it: models (they can be fetched again), the API token (a new one is made), the membership in a
+federation (join it again), and files elsewhere that the configuration names, such as a constitution or a
+certificate.";
+
+/// What may be said of a backup.
+#[derive(Debug, Args)]
+#[command(after_help = CONTENTS)]
+pub(super) struct BackupArgs {
+    /// The folder to make
+    to: PathBuf,
+    /// Leave the keys out; the node is then another unless they are kept elsewhere
+    #[arg(long)]
+    without_keys: bool,
+    /// A file with the passphrase for the keys in the backup [default: asked for on the terminal]
+    #[arg(long, value_name = "FILE", conflicts_with = "without_keys")]
+    passphrase_file: Option<PathBuf>,
+}
+
+/// What may be said when a backup comes back.
+#[derive(Debug, Args)]
+pub(super) struct RestoreArgs {
+    /// The folder that `bizra backup` made; the data directory must have no store and no keys yet
+    #[arg(required_unless_present = "accept")]
+    from: Option<PathBuf>,
+    /// Say that the original runs no more. Until then the node decides on no proposals. Alone it says so of a
+    /// data directory that was restored or copied before
+    #[arg(long)]
+    accept: bool,
+}
+
+/// Copies the data directory, whether a node runs on it or not.
+pub(super) fn backup(
+    args: &BackupArgs,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let data_dir = target.config()?.node.data_dir;
+    if !data_dir.join(STORE).exists() {
+        let text =
+            format!("there is no node's data in {}; name it with --data-dir", data_dir.display());
+        return Err(CliError::Usage(text));
+    }
+    // No node may start on it meanwhile; one that runs goes on.
+    let lock = match DirLock::acquire(&data_dir) {
+        Ok(lock) => Some(lock),
+        Err(LockError::Held { .. }) => None,
+        Err(error) => return Err(error.into()),
+    };
+    let made = DirBuilder::new().mode(0o700).create(&args.to);
+    made.map_err(|error| CliError::Usage(format!("{}: {error}", args.to.display())))?;
+    let copied = copy_all(args, &data_dir, lock.is_some());
+    if copied.is_err() {
+        // Half of it is worth nothing, and this error is the one to tell.
+        let _ = fs::remove_dir_all(&args.to);
+    }
+    copied?;
+    let answer = json!({ "backup": args.to, "keys": !args.without_keys });
+    say.answer(&answer, show::fields)
+}
+
+fn copy_all(args: &BackupArgs, data_dir: &Path, is_alone: bool) -> Result<(), CliError> {
+    if is_alone {
+        repair(data_dir)?;
+    }
+    if !args.without_keys {
+        let file = args.passphrase_file.as_deref();
+        let passphrase =
+            || passphrase::fresh(file, "passphrase for the keys in the backup", REMEDY);
+        Keystore::new(data_dir).copy_to(&args.to, passphrase)?;
+    }
+    snapshot(data_dir, &args.to)?;
+    copy_audit(data_dir, &args.to)?;
+    if data_dir.join(CONFIG).exists() {
+        copy_file(data_dir, &args.to, CONFIG)?;
+    }
+    Ok(File::open(&args.to)?.sync_all()?)
+}
+
+/// The record of privileged calls. What says how long it is goes first, since the record only grows; and if a
+/// new file was begun meanwhile, it is copied again.
+fn copy_audit(from: &Path, to: &Path) -> Result<(), CliError> {
+    for _ in 0..TRIES {
+        let files = audit_files(from)?;
+        if files.iter().any(|name| name == ANCHOR_NAME) {
+            copy_file(from, to, ANCHOR_NAME)?;
+        }
+        files
+            .iter()
+            .filter(|name| *name != ANCHOR_NAME)
+            .try_for_each(|name| copy_file(from, to, name))?;
+        if audit_files(from)? == files {
+            return Ok(());
+        }
+    }
+    Err(CliError::Usage("the node writes its audit record too fast to copy it".to_owned()))
+}
+
+fn audit_files(dir: &Path) -> io::Result<Vec<String>> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
+    let names = names.collect::<io::Result<Vec<_>>>()?.into_iter().flatten();
+    let is_audit = |name: &String| {
+        name == ANCHOR_NAME || name == FILE_NAME || name.starts_with(ARCHIVE_PREFIX)
+    };
+    let mut names: Vec<_> = names.filter(is_audit).collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+fn copy_file(from: &Path, to: &Path, name: &str) -> Result<(), CliError> {
+    let copy = || -> io::Result<()> {
+        let to = to.join(name);
+        fs::copy(from.join(name), &to)?;
+        fs::set_permissions(&to, fs::Permissions::from_mode(0o600))?;
+        File::open(to)?.sync_all()
+    };
+    copy().map_err(|error| CliError::Usage(format!("{}: {error}", from.join(name).display())))
+}
+
+/// Puts a backup in place, or says that a copy may take the place of the original.
+pub(super) async fn restore(
+    args: &RestoreArgs,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let data_dir = target.config()?.node.data_dir;
+    let _lock = DirLock::acquire(&data_dir)?;
+    if let Some(from) = &args.from {
+        put_back(from, &data_dir)?;
+    }
+    // Reads all of it the first time, and finds what is torn.
+    let store = Store::open(&data_dir, 0)?;
+    if args.accept {
+        store.accept_copy().await?;
+    }
+    let owner = store.owner()?.map(|owner| owner.to_hex());
+    let answer = json!({
+        "data_dir": data_dir,
+        "node_id": owner,
+        "keys": data_dir.join(KEYS).exists(),
+        "decides_on_proposals": store.copied_ms().is_none(),
+    });
+    store.close();
+    say.answer(&answer, show::fields)
+}
+
+fn put_back(from: &Path, data_dir: &Path) -> Result<(), CliError> {
+    if !from.join(STORE).is_file() {
+        let text = format!("{} is no backup: it has no {STORE}", from.display());
+        return Err(CliError::Usage(text));
+    }
+    // A restore that was cut off leaves its folder. Its keys went last into place, and without them no node
+    // starts; so what stands there without keys is replaced.
+    let parts = data_dir.join(PARTS);
+    let was_cut_off = parts.join(KEYS).exists() && !data_dir.join(KEYS).exists();
+    if let Some(there) = [STORE, KEYS].iter().find(|name| data_dir.join(name).exists())
+        && !was_cut_off
+    {
+        let text = format!(
+            "{} is there already; move it away first, and node.wal with it",
+            data_dir.join(there).display()
+        );
+        return Err(CliError::Usage(text));
+    }
+    if parts.exists() {
+        fs::remove_dir_all(&parts)?;
+    }
+    let mut folder = DirBuilder::new();
+    folder.mode(0o700).create(&parts)?;
+    let mut names = audit_files(from)?;
+    names.extend(
+        [CONFIG, STORE].iter().filter(|name| from.join(name).exists()).map(|&it| it.into()),
+    );
+    names.iter().try_for_each(|name| copy_file(from, &parts, name))?;
+    if from.join(KEYS).exists() {
+        folder.create(parts.join(KEYS))?;
+        for entry in fs::read_dir(from.join(KEYS))? {
+            if let Ok(name) = entry?.file_name().into_string() {
+                copy_file(from, &parts, &format!("{KEYS}/{name}"))?;
+            }
+        }
+        File::open(parts.join(KEYS))?.sync_all()?;
+        names.push(KEYS.to_owned());
+    }
+    File::open(&parts)?.sync_all()?;
+    for name in &names {
+        fs::rename(parts.join(name), data_dir.join(name))?;
+        // In this order also after a power cut.
+        File::open(data_dir)?.sync_all()?;
+    }
+    Ok(fs::remove_dir(&parts)?)
+}

@@ -1,0 +1,112 @@
+//! `bizra compare`: holds the answers of members against each other, where this node lacks the model to check them.
+
+use bizra_terminal::error::CliError;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use crate::client::NodeClient;
+use crate::commands::Say;
+use crate::federation::named;
+use crate::generate::GENERATE_WAIT;
+use crate::show;
+
+/// Short answers: on other processors the same model takes another word sooner or later.
+const TOKENS: usize = 16;
+
+const DIFFER: &str = "They differ: another file, another engine, a failure or a lie. --json has the answers and their \
+                      proofs.\n";
+
+const TOPICS: [&str; 8] = [
+    "a harbour",
+    "chess",
+    "rust on iron",
+    "a long winter",
+    "bees",
+    "inflation",
+    "a violin",
+    "the moon",
+];
+
+/// Exit code 0 if every machine gives most answers as most others do.
+pub(super) async fn run(
+    model: &str,
+    mut prompts: Vec<String>,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let peers = client.get(&["federation", "peers"]).await?;
+    let has_model = |peer: &&Value| {
+        peer["backend"].is_string()
+            && peer["models"].as_array().is_some_and(|all| all.contains(&model.into()))
+    };
+    let peers: Vec<_> = peers["peers"].as_array().into_iter().flatten().filter(has_model).collect();
+    if peers.len() < 2 {
+        return Err(CliError::Usage(format!(
+            "it takes two other machines that offer {model}; bizra peers shows who offers what"
+        )));
+    }
+    if prompts.is_empty() {
+        prompts = TOPICS.map(|topic| format!("Say something surprising about {topic}.")).into();
+    }
+    let mut rounds = Vec::new();
+    for (number, prompt) in (1..).zip(&prompts) {
+        if !say.is_json {
+            writeln!(say.errors, "{number}/{} {prompt}", prompts.len())?;
+        }
+        rounds.push(join_all(peers.iter().map(|peer| ask(client, peer, model, prompt))).await);
+    }
+    let machines: Vec<_> = (0..).zip(peers).map(|(at, peer)| tally(peer, at, &rounds)).collect();
+    let agree = machines.iter().all(|it| it["agrees"] == true);
+    let verdict = json!({ "agree": agree, "prompts": prompts, "machines": machines });
+    say.verdict(&verdict, "agree", |_| {
+        table(&machines, prompts.len()) + if agree { "They agree.\n" } else { DIFFER }
+    })
+}
+
+async fn ask(client: &NodeClient, peer: &Value, model: &str, prompt: &str) -> Value {
+    let body = json!({
+        "prompt": prompt,
+        "model": model,
+        "backend": peer["node_id"],
+        "temperature": 0,
+        "max_tokens": TOKENS,
+    });
+    match client.post_within(&["inference", "generate"], &body, GENERATE_WAIT).await {
+        Ok(answer) => json!({
+            "text": answer["text"],
+            "model_digest": answer["envelope"]["payload"]["model_digest"],
+            "envelope_id": answer["envelope"]["id"],
+        }),
+        // Or a liar would only have to fail.
+        Err(error) => json!({ "error": error.to_text() }),
+    }
+}
+
+/// How the machine did that has the place `at` in each round.
+fn tally(peer: &Value, at: usize, rounds: &[Vec<Value>]) -> Value {
+    let is_of_majority = |round: &&Vec<Value>| {
+        let text = &round[at]["text"];
+        text.is_string() && 2 * round.iter().filter(|it| it["text"] == *text).count() > round.len()
+    };
+    let agreeing = rounds.iter().filter(is_of_majority).count();
+    let answers: Vec<_> = rounds.iter().map(|round| &round[at]).collect();
+    json!({
+        "name": peer["name"],
+        "node_id": peer["node_id"],
+        "agreeing": agreeing,
+        "failed": answers.iter().filter(|it| it["text"].is_null()).count(),
+        "agrees": 2 * agreeing > rounds.len(),
+        "answers": answers,
+    })
+}
+
+fn table(machines: &[Value], prompts: usize) -> String {
+    let head = ["MACHINE", "AS THE MAJORITY", "NO ANSWER", "FILE THAT IT NAMES"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for it in machines {
+        let digest = show::plain(&it["answers"][0]["model_digest"]);
+        let agreeing = format!("{} of {prompts}", it["agreeing"]);
+        rows.push(vec![named(it), agreeing, it["failed"].to_string(), format!("{digest:.19}")]);
+    }
+    show::table(&rows)
+}

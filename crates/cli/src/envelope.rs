@@ -1,0 +1,378 @@
+//! `bizra envelope verify` and `bizra envelope inspect`: work with no node running.
+
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+use bizra_domain::chain::quorum;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::envelope::verify::read;
+use bizra_proof::envelope::{ENVELOPE_BYTES_MAX, Options, VerifyReport, examine};
+use bizra_proof::id::NodeId;
+use bizra_proof::identity::PublicKey;
+use bizra_proof::json::canonical;
+use bizra_proof::reject::RejectCode;
+use bizra_proof::tlog::{InclusionProof, LogKey, ProofError, Witness, entry_of};
+use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
+use serde_json::{Value, json};
+
+use crate::chain;
+use crate::commands::open;
+
+/// Exit code: the envelope is valid, or could be shown.
+pub(crate) const VALID: u8 = 0;
+/// Exit code: the envelope is not valid.
+pub(crate) const INVALID: u8 = 1;
+/// Exit code: wrong usage, or the input could not be read.
+pub(crate) const UNREADABLE: u8 = 2;
+
+/// Fields in the order in which people read them; the payload comes last.
+const SHOWN: [&str; 12] = [
+    "id",
+    "version",
+    "sender",
+    "public_key",
+    "timestamp",
+    "ttl",
+    "audience",
+    "constitution",
+    "content_hash",
+    "provenance",
+    "gates",
+    "signature",
+];
+
+/// What an envelope is to be beside valid.
+#[derive(Debug, Default)]
+pub(crate) struct Claims {
+    /// Signed by this node.
+    pub signer: Option<NodeId>,
+    /// In the log of a node.
+    pub log: Option<LogClaim>,
+}
+
+/// Reads a node id, or that of a public key.
+///
+/// # Errors
+/// For another text.
+pub(super) fn signer(text: &str) -> Result<NodeId, CliError> {
+    let of_key = |_| PublicKey::admit_hex(text).map(|key| key.node_id());
+    NodeId::from_hex(text).or_else(of_key).map_err(|_| {
+        let reason = "--signer is a node id or a public key, as bizra identity prints them";
+        CliError::Usage(reason.to_owned())
+    })
+}
+
+/// That an envelope is in the log of a node.
+#[derive(Debug)]
+pub(crate) struct LogClaim {
+    /// The text of a tlog-proof.
+    proof: String,
+    /// Who signs for the log; `None` is who signed the envelope.
+    key: Option<LogKey>,
+    /// Each set of validators that a federation has had; one of them is to have cosigned, if there are any.
+    witnesses: Vec<Vec<PublicKey>>,
+}
+
+impl LogClaim {
+    /// Reads the proof from a file.
+    ///
+    /// # Errors
+    /// When it cannot be read, or `key` is none.
+    pub(super) fn read(
+        file: &Path,
+        key: Option<&str>,
+        witnesses: Option<&Path>,
+    ) -> Result<Self, CliError> {
+        let (chain, mut witnesses) = (witnesses, Vec::new());
+        if let Some(chain) = chain {
+            let replayed = chain::replay(chain, |state| {
+                witnesses.push(state.keys());
+                witnesses.dedup();
+            });
+            replayed?.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
+        }
+        let key = key.map(log_key).transpose()?;
+        // What is no text is no proof either.
+        let proof = String::from_utf8_lossy(&read_bounded(&mut *open(file)?)?).into_owned();
+        Ok(Self { proof, key, witnesses })
+    }
+
+    /// Adds the outcome to the report of an envelope that is valid by itself.
+    fn check(&self, bytes: &[u8], report: &mut VerifyReport) {
+        let refused = |error: &dyn std::fmt::Display| (RejectCode::RejectSchema, error.to_string());
+        let check = || -> Result<String, (RejectCode, String)> {
+            let envelope = read(bytes)?;
+            let entry = entry_of(&envelope).map_err(|error| refused(&error))?;
+            let signer = envelope["public_key"].as_str().unwrap_or_default();
+            let key = self.key.map_or_else(|| PublicKey::admit_hex(signer), |key| Ok(key.key));
+            let key = key.map_err(|error| refused(&error))?;
+            let proof = InclusionProof::from_text(&self.proof).map_err(|error| refused(&error))?;
+            let signed = proof.check(&entry, &key).map_err(|error| {
+                let code = match error {
+                    ProofError::Form => RejectCode::RejectSchema,
+                    ProofError::Checkpoint(_) => {
+                        return (
+                            RejectCode::RejectSignature,
+                            format!("{error}; if the node has a new key, name it with --log-key"),
+                        );
+                    }
+                    ProofError::NotIncluded(_) => RejectCode::RejectHashMismatch,
+                };
+                (code, error.to_string())
+            })?;
+            let checkpoint = signed.checkpoint;
+            if self.key.is_some_and(|key| key.log != checkpoint.log) {
+                let error = "the proof is of another log than --log-key".to_owned();
+                return Err((RejectCode::RejectSignature, error));
+            }
+            let place = format!("entry {} of {}", proof.index + 1, checkpoint.size);
+            if self.witnesses.is_empty() {
+                return Ok(place);
+            }
+            let has_signed = |key: &PublicKey| {
+                signed.note.lines().any(|line| Witness(*key).has_signed(&checkpoint, line))
+            };
+            let counts = self
+                .witnesses
+                .iter()
+                .map(|all| (all.iter().copied().filter(has_signed).count(), all.len()));
+            // With the node itself they are a quorum, so that an honest one is among them.
+            let Some((found, _)) =
+                counts.filter(|(found, of)| found + 1 >= quorum(*of).max(2)).max()
+            else {
+                let error = if signed.note.contains("bizra-witness/") {
+                    "too few of this federation cosigned; the witnesses may be of another, or were admitted later (bizra block export)"
+                } else {
+                    "nobody has cosigned this checkpoint; export the proof of a new answer again in a minute"
+                };
+                return Err((RejectCode::RejectSignature, error.to_owned()));
+            };
+            Ok(format!("{place}, cosigned by {found} of the federation"))
+        };
+        match check() {
+            Ok(place) => report.pass("log", Some(place)),
+            Err((code, error)) => report.refuse("log", code, error),
+        }
+    }
+}
+
+/// Reads who signs for a log, as the node shows it.
+///
+/// # Errors
+/// When it is another text.
+pub(super) fn log_key(text: &str) -> Result<LogKey, CliError> {
+    LogKey::from_text(text).map_err(|_| CliError::Usage("--log-key is what /log/key shows".into()))
+}
+
+/// Verifies the envelope in `input`, or the one inside an answer, as of `now_ms` (milliseconds since the Unix
+/// epoch), and whatever else is claimed of it. Writes the checks and the verdict to `out`: lines for people, or
+/// the JSON object of the HTTP interface. Answers the exit code.
+///
+/// # Errors
+/// When `out` cannot be written.
+pub(crate) fn verify(
+    input: &mut dyn Read,
+    out: &mut dyn Write,
+    now_ms: i64,
+    claims: &Claims,
+    is_json: bool,
+) -> io::Result<u8> {
+    let bytes = match read_bounded(input) {
+        Ok(bytes) => bytes,
+        Err(error) => return unreadable(out, is_json, &error),
+    };
+    let (mut report, verified) = examine(&bytes, now_ms, &Options::default());
+    if let (Some(wanted), Some(verified)) = (claims.signer, verified) {
+        if verified.public_key.node_id() == wanted {
+            report.pass("signer", None);
+        } else {
+            let error = "another node signed it".to_owned();
+            report.refuse("signer", RejectCode::RejectSignature, error);
+        }
+    }
+    if let Some(claim) = claims.log.as_ref().filter(|_| report.is_valid()) {
+        claim.check(&bytes, &mut report);
+    }
+    if is_json {
+        write!(out, "{}", printable::json(&report.to_json(), true))?;
+    } else {
+        write_report(out, &report)?;
+    }
+    Ok(if report.is_valid() { VALID } else { INVALID })
+}
+
+/// Shows what the envelope in `input` says, without verifying anything. Answers the exit code.
+///
+/// # Errors
+/// When `out` cannot be written.
+pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) -> io::Result<u8> {
+    let bytes = match read_bounded(input) {
+        Ok(bytes) => bytes,
+        Err(error) => return unreadable(out, is_json, &error),
+    };
+    let envelope = match read(&bytes) {
+        Ok(envelope) => envelope,
+        Err((code, error)) => {
+            if is_json {
+                let refusal = json!({ "code": code.as_str(), "error": error });
+                write!(out, "{}", printable::json(&refusal, true))?;
+            } else {
+                write_refusal(out, "invalid", Some(code), &error)?;
+            }
+            return Ok(INVALID);
+        }
+    };
+    if is_json {
+        let shown = json!({ "verified": false, "envelope": envelope });
+        write!(out, "{}", printable::json(&shown, true))?;
+    } else {
+        write_envelope(out, &envelope)?;
+    }
+    Ok(VALID)
+}
+
+/// One byte more than may be verified is read at most, so that verifying says what is wrong.
+pub(super) fn read_bounded(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    input.take(ENVELOPE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+fn unreadable(out: &mut dyn Write, is_json: bool, error: &io::Error) -> io::Result<u8> {
+    if is_json {
+        let unreadable = json!({ "error": format!("cannot be read: {error}"), "code": "FILE" });
+        write!(out, "{}", printable::json(&unreadable, true))?;
+    } else {
+        writeln!(out, "cannot be read: {error}")?;
+    }
+    Ok(UNREADABLE)
+}
+
+fn write_report(out: &mut dyn Write, report: &VerifyReport) -> io::Result<()> {
+    for check in &report.checks {
+        let verdict = if check.passed { "ok" } else { "FAILED" };
+        write!(out, "{:<13} {verdict}", check.check)?;
+        // The reason of a failure is in the last line.
+        match check.detail.as_deref().filter(|_| check.passed) {
+            Some(detail) => writeln!(out, "  {}", printable::line(detail))?,
+            None => writeln!(out)?,
+        }
+    }
+    match &report.error {
+        None => writeln!(out, "valid"),
+        Some(error) => {
+            write_refusal(out, "invalid", report.code, error)?;
+            if report.code == Some(RejectCode::RejectExpired) {
+                writeln!(out, "to check it as of when it was made, name a time with --at")?;
+            }
+            Ok(())
+        }
+    }
+}
+
+fn write_refusal(
+    out: &mut dyn Write,
+    verdict: &str,
+    code: Option<RejectCode>,
+    error: &str,
+) -> io::Result<()> {
+    match code {
+        Some(code) => {
+            writeln!(out, "{verdict}: {} ({code}): {}", code.as_str(), printable::line(error))
+        }
+        None => writeln!(out, "{verdict}: {}", printable::line(error)),
+    }
+}
+
+fn write_envelope(out: &mut dyn Write, envelope: &Value) -> io::Result<()> {
+    for name in SHOWN {
+        match envelope.get(name) {
+            // Text without its quotes, anything else as JSON.
+            Some(Value::String(text)) => writeln!(out, "{name:<13} {}", printable::line(text))?,
+            Some(value) => writeln!(out, "{name:<13} {}", printable::line(&value.to_string()))?,
+            None => writeln!(out, "{name:<13} missing")?,
+        }
+    }
+    match envelope.get("payload").map(|payload| (payload, canonical(payload))) {
+        None => writeln!(out, "{:<13} withheld", "payload")?,
+        Some((payload, Ok(bytes))) => {
+            let digest = domain_separated_digest(&bytes);
+            writeln!(out, "{:<13} {} bytes, digest {digest}", "payload", bytes.len())?;
+            writeln!(out, "{}", printable::line(&payload.to_string()))?;
+        }
+        Some((_, Err(error))) => writeln!(out, "{:<13} not canonical: {error}", "payload")?,
+    }
+    writeln!(out, "nothing was verified; use: bizra envelope verify")
+}
+
+#[cfg(test)]
+mod tests {
+    use bizra_fixtures::{NOW_MS, envelope, seal};
+
+    use super::*;
+
+    fn run(bytes: &[u8], now_ms: i64, is_json: bool) -> (u8, String) {
+        let mut out = Vec::new();
+        let code = verify(&mut &bytes[..], &mut out, now_ms, &Claims::default(), is_json).unwrap();
+        (code, String::from_utf8(out).unwrap())
+    }
+
+    fn show(bytes: &[u8], is_json: bool) -> (u8, String) {
+        let mut out = Vec::new();
+        let code = inspect(&mut &bytes[..], &mut out, is_json).unwrap();
+        (code, String::from_utf8(out).unwrap())
+    }
+
+    #[test]
+    fn a_valid_envelope_ends_with_zero_and_a_changed_one_with_its_code() {
+        let sealed = seal(envelope(json!({ "text": "hi" })));
+        let (code, text) = run(&sealed.to_bytes(), NOW_MS, false);
+        assert_eq!(code, VALID);
+        assert!(text.contains("signature     ok") && text.ends_with("valid\n"), "{text}");
+        let answer = json!({ "text": "hi", "envelope": sealed.to_value() }).to_string();
+        assert_eq!(run(answer.as_bytes(), NOW_MS, false).0, VALID);
+        let changed = answer.replace("hi", "ho");
+        let (code, text) = run(changed.as_bytes(), NOW_MS, false);
+        assert_eq!(code, INVALID);
+        assert!(text.contains("RejectHashMismatch (PCI-15"), "{text}");
+        let (code, text) = run(&sealed.to_bytes(), NOW_MS + 3_600_000, true);
+        let report: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!((code, &report["code"]), (INVALID, &json!("RejectExpired")));
+    }
+
+    #[test]
+    fn what_is_no_envelope_is_invalid_and_what_cannot_be_read_is_unreadable() {
+        for bytes in [&b""[..], b"{}", b"[]", b"\xff", &[b'['; 100_000], &[b' '; 3 << 20]] {
+            assert_eq!(run(bytes, NOW_MS, false).0, INVALID);
+        }
+        struct Broken;
+        impl Read for Broken {
+            fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+                Err(io::Error::other("gone"))
+            }
+        }
+        let mut out = Vec::new();
+        assert_eq!(
+            verify(&mut Broken, &mut out, NOW_MS, &Claims::default(), false).unwrap(),
+            UNREADABLE
+        );
+        assert_eq!(inspect(&mut Broken, &mut out, true).unwrap(), UNREADABLE);
+    }
+
+    #[test]
+    fn inspecting_shows_the_fields_and_claims_nothing() {
+        let sealed = seal(envelope(json!({ "text": "\u{1b}[2J\u{202e}" })));
+        let (code, text) = show(&sealed.to_bytes(), false);
+        assert_eq!(code, VALID);
+        assert!(
+            text.contains(&sealed.head.id.to_string()) && text.contains("nothing was verified")
+        );
+        assert!(text.lines().all(|line| printable::line(line) == line), "{text}");
+        let (_, text) = show(&sealed.to_bytes(), true);
+        let shown: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!((&shown["verified"], &shown["envelope"]), (&json!(false), &sealed.to_value()));
+        assert_eq!(show(b"{\"id\":1,\"id\":2}", false).0, INVALID);
+        assert_eq!(show(b"{\"ttl\":{}}", false).0, VALID);
+    }
+}

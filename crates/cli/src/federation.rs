@@ -1,0 +1,307 @@
+//! `bizra federation`: what a node knows of others, what was proposed, and whether a decision holds,
+//! which needs no node.
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use bizra_domain::chain::CommitCertificate;
+use bizra_domain::consensus::SignedDecision;
+use bizra_domain::federation::RecordedProposal;
+use bizra_terminal::error::CliError;
+use serde_json::{Value, json};
+
+use crate::args::{FederationCommand, InviteArgs};
+use crate::client::{NodeClient, NodeTarget};
+use crate::commands::{Say, read_json};
+use crate::show;
+
+/// Digits of a node id that people are shown, and may name a machine by.
+const SHORT_ID_DIGITS: usize = 8;
+
+/// Carries out the command and returns the exit code.
+pub(super) async fn run(
+    command: FederationCommand,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        FederationCommand::Status => {
+            let status = target.client()?.get(&["federation", "status"]).await?;
+            say.answer(&status, show::fields)
+        }
+        FederationCommand::Peers => peers(&target.client()?, say).await,
+        FederationCommand::Propose { file } => {
+            let proposal = read_json(&file)?;
+            let client = target.client()?;
+            if lacks_quorum(&client).await {
+                writeln!(
+                    say.errors,
+                    "Too few validators are heard; waiting for them. It may still be decided if you stop."
+                )?;
+            }
+            let proposed = client.post(&["federation", "propose"], &proposal).await?;
+            say.answer(&proposed, show::fields)
+        }
+        FederationCommand::Proposals { limit, after } => {
+            let mut query = vec![("limit", limit.to_string())];
+            query.extend(after.map(|after| ("after", after)));
+            let page = target.client()?.get_with(&["federation", "proposals"], &query).await?;
+            say.answer(&page, show_proposals)
+        }
+        FederationCommand::Proposal { id, verify: false } => {
+            let record = target.client()?.get(&["federation", "proposals", &id]).await?;
+            say.answer(&record, show::fields)
+        }
+        FederationCommand::Proposal { id, verify: true } => {
+            let record = target.client()?.get(&["federation", "proposals", &id]).await?;
+            let mut verdict = verdict(&record);
+            // A node could answer with another proposal that holds.
+            if record["proposal_id"] != id {
+                verdict["valid"] = json!(false);
+                verdict["reason"] = json!("the node answered with another proposal");
+            }
+            say.verdict(&verdict, "valid", show::fields)
+        }
+        FederationCommand::Verify { file } => {
+            say.verdict(&verdict(&read_json(&file)?), "valid", show::fields)
+        }
+    }
+}
+
+/// Lists the other members.
+pub(super) async fn peers(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
+    let peers = client.get(&["federation", "peers"]).await?;
+    say.answer(&peers, show_peers)
+}
+
+/// Prints what to enter on the other machine; if asked to, or in a terminal, waits and says who joined.
+pub(super) async fn invite(
+    args: InviteArgs,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let InviteArgs { duration, uses, wait } = args;
+    let known = client.get(&["federation", "peers"]).await?;
+    let body = json!({ "seconds": duration.as_secs().max(1), "uses": uses });
+    let made = client.post(&["federation", "invitations"], &body).await?;
+    say.answer(&made, |made| format!("bizra join {}\n", show::plain(&made["invitation"])))?;
+    if !say.is_json {
+        let status = client.get(&["federation", "status"]).await?;
+        let addresses = status["listen_addrs"].as_array().into_iter().flatten().map(show::plain);
+        let addresses = addresses.collect::<Vec<_>>().join(", ");
+        writeln!(
+            say.errors,
+            "This node is open to its members at {addresses}; bizra leave ends that."
+        )?;
+    }
+    if say.is_json || !(wait || std::io::stdout().is_terminal()) {
+        return Ok(0);
+    }
+    writeln!(say.errors, "Enter this on the other machine, where a node runs. Waiting for it ...")?;
+    let node_ids = |peers: &Value| -> Vec<Value> {
+        let peers = peers["peers"].as_array().into_iter().flatten();
+        peers.map(|peer| peer["node_id"].clone()).collect()
+    };
+    let (mut known, mut joined, end) = (node_ids(&known), 0, Instant::now() + duration);
+    while joined < uses {
+        if Instant::now() > end {
+            writeln!(say.errors, "The invitation has expired; bizra invite makes another one.")?;
+            return Ok(1);
+        }
+        tokio::time::sleep(JOIN_PAUSE).await;
+        let now = client.get(&["federation", "peers"]).await?;
+        for peer in now["peers"].as_array().into_iter().flatten() {
+            if !known.contains(&peer["node_id"]) {
+                joined += 1;
+                known.push(peer["node_id"].clone());
+                writeln!(say.errors, "{} joined.", named(peer))?;
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// Time between two looks at who has joined.
+const JOIN_PAUSE: Duration = Duration::from_secs(1);
+
+/// Joins the federation of whoever printed `invitation`.
+pub(super) async fn join(
+    invitation: &str,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let joined = client.post(&["federation", "join"], &json!({ "invitation": invitation })).await?;
+    say.answer(&joined, |joined| {
+        let peers = joined["peers"].as_array().into_iter().flatten();
+        let names: Vec<String> = peers.map(named).collect();
+        format!("Joined {}. bizra peers shows their models.\n", names.join(", "))
+    })
+}
+
+/// What the machine is called that gave an answer, if it was another one.
+pub(super) async fn machine_of(client: &NodeClient, answer: &Value) -> Option<String> {
+    let backend = &answer["attempts"].as_array()?.last()?["backend"];
+    if answer["tier"] != "Pool" {
+        return None;
+    }
+    let peers = client.get(&["federation", "peers"]).await.ok()?;
+    let peer = peers["peers"].as_array()?.iter().find(|peer| peer["backend"] == *backend)?;
+    peer["name"].as_str().map(str::to_owned)
+}
+
+/// Removes the member of this name or node id, of which its beginning is enough.
+pub(super) async fn remove(
+    node: &str,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let node_id = find_member(node, client).await?;
+    let removed = client.delete(&["federation", "peers", &node_id]).await?;
+    say.answer(&removed, |removed| format!("{} is removed.\n", named(removed)))
+}
+
+/// Trusts a member again.
+pub(super) async fn forgive(
+    node: &str,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let node_id = find_member(node, client).await?;
+    let forgiven = client.post(&["federation", "peers", &node_id, "forgive"], &json!({})).await?;
+    say.answer(&forgiven, |forgiven| format!("{} is trusted again.\n", named(forgiven)))
+}
+
+/// The node id of the member of this name or node id, of which its beginning is enough.
+pub(super) async fn find_member(node: &str, client: &NodeClient) -> Result<String, CliError> {
+    find_among(node, &client.get(&["federation", "peers"]).await?["peers"])
+}
+
+/// The same among these machines.
+pub(super) fn find_among(node: &str, all: &Value) -> Result<String, CliError> {
+    let peers = all.as_array().into_iter().flatten();
+    let is_meant = |peer: &&Value| {
+        let begins = peer["node_id"].as_str().is_some_and(|id| id.starts_with(node));
+        peer["name"] == node || (begins && node.len() >= SHORT_ID_DIGITS)
+    };
+    let same: Vec<&Value> = peers.filter(is_meant).collect();
+    match same[..] {
+        [peer, ..] if same.iter().all(|it| it["node_id"] == peer["node_id"]) => {
+            Ok(show::plain(&peer["node_id"]))
+        }
+        [] => {
+            let error = format!("no other machine is called {node}; bizra peers lists them");
+            Err(CliError::Usage(error))
+        }
+        _ => {
+            let error = format!("several machines are called {node}; name it by its node id");
+            Err(CliError::Usage(error))
+        }
+    }
+}
+
+/// Whether the node belongs to a founded federation that can decide nothing at present.
+async fn lacks_quorum(client: &NodeClient) -> bool {
+    let chain = client.get(&["federation", "chain"]).await.unwrap_or_default();
+    let heard =
+        chain["validators"].as_array().into_iter().flatten().filter(|it| !it["height"].is_null());
+    !chain["federation"].is_null() && Some(heard.count() as u64) < chain["quorum"].as_u64()
+}
+
+/// Leaves the federation.
+pub(super) async fn leave(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
+    if lacks_quorum(client).await {
+        writeln!(
+            say.errors,
+            "Too few validators are heard to take note. If this node is one, the others must run: bizra vote expel NAME"
+        )?;
+    }
+    let left = client.post(&["federation", "leave"], &json!({})).await?;
+    say.answer(&left, |_| "This node is alone again.\n".to_owned())
+}
+
+/// A machine's name and the beginning of its id, for people.
+pub(super) fn named(peer: &Value) -> String {
+    let (name, node_id) = (show::plain(&peer["name"]), show::plain(&peer["node_id"]));
+    format!("{name} ({})", node_id.get(..SHORT_ID_DIGITS).unwrap_or_default())
+}
+
+/// Whether a record, or a certificate by itself, holds, by nothing but what it says. Who the
+/// validators are, and whether to trust them, is for the reader.
+fn verdict(value: &Value) -> Value {
+    let checked = if value.get("certificate").is_some() {
+        RecordedProposal::from_json(value)
+            .and_then(|record| record.verify().map(|()| record.to_json()["certificate"].take()))
+            .map_err(|error| error.to_string())
+    } else {
+        let read = SignedDecision::from_json(value);
+        let verify = |read: SignedDecision| read.verify().map(|()| read.to_json());
+        read.and_then(verify).map_err(|error| error.to_string())
+    };
+    match checked {
+        Ok(certificate) => {
+            let block = serde_json::from_value::<CommitCertificate>(certificate.clone()).ok();
+            let votes = block.and_then(|it| it.verify().ok()).map_or(1, |it| it.votes.len());
+            let mut shown = certificate.get("header").unwrap_or(&certificate).clone();
+            if let Some(members) = shown.as_object_mut() {
+                members.remove("votes");
+                members.insert("votes_received".into(), votes.into());
+                members.insert("valid".into(), true.into());
+                members.insert("reason".into(), Value::Null);
+            }
+            shown
+        }
+        Err(reason) => json!({ "valid": false, "reason": reason }),
+    }
+}
+
+pub(super) fn show_peers(answer: &Value) -> String {
+    let header = ["NAME", "STATE", "RTT MS", "TRUST", "MODELS", "NODE ID", "NOTE"];
+    let keys = ["name", "state", "rtt_ms", "score", "models", "node_id", "note"];
+    show::rows(&answer["peers"], &header, &keys)
+}
+
+fn show_proposals(answer: &Value) -> String {
+    let header = ["PROPOSED", "STATUS", "HEIGHT", "PATTERN", "ID"];
+    let keys = ["proposed_at", "status", "height", "pattern_id", "proposal_id"];
+    show::rows(&answer["proposals"], &header, &keys) + &show::more(answer)
+}
+
+#[cfg(test)]
+mod tests {
+    use bizra_domain::federation::{Proposal, RecordedProposal};
+    use bizra_fixtures::{decided, expired, proposal};
+
+    use super::*;
+
+    fn committed() -> RecordedProposal {
+        decided(expired(Proposal::new(proposal()).unwrap()), 1)
+    }
+
+    #[test]
+    fn a_record_and_its_certificate_are_checked_without_a_node() {
+        let record = committed().to_json();
+        let shown = verdict(&record);
+        assert_eq!((&shown["valid"], &shown["height"]), (&json!(true), &json!(1)), "{shown}");
+        assert_eq!(shown["proposal"], record["proposal_id"]);
+        assert_eq!(verdict(&record["certificate"])["valid"], true);
+        let mut changed = record.clone();
+        changed["certificate"]["height"] = json!(2);
+        let shown = verdict(&changed);
+        assert_eq!(shown["valid"], false);
+        assert!(shown["reason"].is_string(), "{shown}");
+        for other in [json!(null), json!({}), json!([1]), json!({ "certificate": null })] {
+            assert_eq!(verdict(&other)["valid"], false, "{other}");
+        }
+    }
+
+    #[test]
+    fn lists_are_shown_in_lines() {
+        let page = json!({ "proposals": [committed().head_json()], "next": "prop_1" });
+        let text = show_proposals(&page);
+        assert!(
+            text.contains("committed") && text.ends_with("for more: --after prop_1\n"),
+            "{text}"
+        );
+        assert_eq!(show_peers(&json!({ "peers": [] })).lines().count(), 1);
+    }
+}

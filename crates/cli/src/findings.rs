@@ -1,0 +1,109 @@
+//! `bizra findings` and `bizra why`: what the node has noticed.
+
+use bizra_hunter::Finding;
+use bizra_os::clock;
+use bizra_terminal::error::CliError;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::client::NodeClient;
+use crate::commands::Say;
+use crate::show;
+
+#[derive(Debug, Args)]
+pub(super) struct FindingsArgs {
+    /// Also those that are resolved or silenced
+    #[arg(long)]
+    all: bool,
+    #[command(subcommand)]
+    command: Option<FindingsCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum FindingsCommand {
+    /// Tell nobody of a finding for a while, also if it comes back
+    Silence {
+        /// Its number
+        id: u32,
+        /// Why, for whoever reads it later
+        reason: String,
+        /// For so many hours; 0 ends a silence
+        #[arg(long, value_name = "N", default_value_t = 24)]
+        hours: u16,
+    },
+}
+
+pub(super) async fn run(
+    args: FindingsArgs,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    if let Some(FindingsCommand::Silence { id, reason, hours }) = args.command {
+        let finding = client
+            .post(
+                &["findings", &id.to_string(), "silence"],
+                &json!({ "reason": reason, "hours": hours }),
+            )
+            .await?;
+        return say.answer(&finding, |_| format!("Finding {id} is silenced for {hours} h.\n"));
+    }
+    let mut list = client.get(&["findings"]).await?;
+    let mut findings: Vec<Finding> = serde_json::from_value(list["findings"].clone())
+        .map_err(|it| client.strange(it.to_string()))?;
+    let count = findings.len();
+    findings.retain(|it| args.all || it.resolved_ms.is_none() && it.silenced.is_none());
+    findings.sort_by_key(|it| (it.group, it.signal));
+    list["findings"] = json!(findings);
+    say.answer(&list, |list| {
+        let mut shown = String::new();
+        for group in findings.chunk_by(|a, b| a.group == b.group) {
+            if group.len() > 1 {
+                shown +=
+                    &format!("These {} began together, the likely cause first:\n", group.len());
+            }
+            shown += &show::table(
+                &group.iter().flat_map(|it| rows(it, &client.shown())).collect::<Vec<_>>(),
+            );
+            shown += "\n";
+        }
+        if findings.is_empty() {
+            shown += &format!("Nothing to look at in {} series.\n", show::plain(&list["series"]));
+        }
+        if count > findings.len() {
+            shown +=
+                &format!("{} resolved or silenced; --all shows them.\n", count - findings.len());
+        }
+        shown
+    })
+}
+
+fn rows(finding: &Finding, url: &str) -> Vec<Vec<String>> {
+    let most = finding.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
+    let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
+    let bars: String = finding.evidence.iter().filter_map(|it| bar(it.value)).collect();
+    let title = format!("{} {}", finding.id, show::plain(&json!(finding.severity)));
+    let rows = [
+        (&*title, Some(finding.summary.clone())),
+        ("  found", Some(format!("{}  {bars}  {}", ago(finding.since_ms), finding.rule))),
+        ("  resolved", finding.resolved_ms.map(ago)),
+        ("  silenced", finding.silenced.as_ref().map(|it| it.reason.clone())),
+        ("  perhaps", Some(finding.innocent.clone())),
+        ("  to do", Some(finding.remedy.clone())),
+        ("  see", Some(format!("{url}{}", finding.link))),
+    ];
+    rows.into_iter().filter_map(|(name, text)| Some(vec![name.to_owned(), text?])).collect()
+}
+
+fn ago(at_ms: u64) -> String {
+    show::seconds((clock::shown_ms().saturating_sub(at_ms) / 1000) as f64) + " ago"
+}
+
+pub(super) async fn why(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
+    say.answer(&client.get(&["why"]).await?, |answer| {
+        let row = |it: &Value| vec![ago(it["at_ms"].as_u64().unwrap_or_default()), show::plain(&it["summary"])];
+        match answer["chain"].as_array().filter(|chain| !chain.is_empty()) {
+            Some(chain) => format!("Around the last failure, likely causes first:\n{}", show::table(&chain.iter().map(row).collect::<Vec<_>>())),
+            None => "No failure was seen since the node or its hunter started. The last seconds are not looked at yet.\n".to_owned(),
+        }
+    })
+}

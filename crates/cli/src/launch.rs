@@ -1,0 +1,215 @@
+//! `bizra launch`: starts a coding agent that has its answers from this node. What the agent is told is in its
+//! environment and arguments, so that no file of the user's changes.
+
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use bizra_os::program::find;
+use bizra_terminal::error::CliError;
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+
+use crate::commands::Say;
+use crate::target::NodeTarget;
+
+/// Tokens of context below which agents are known to have little room left for the work itself.
+const CONTEXT_WANTED: u64 = 64_000;
+
+/// Tokens that a node takes unless it is configured otherwise (`inference.prompt_chars_max`, with four
+/// characters to a token): an agent that knows it shortens the conversation in time.
+const CONTEXT_TAKEN: u64 = 65_536;
+
+/// What `bizra launch` takes.
+#[derive(Debug, Args)]
+pub(super) struct LaunchArgs {
+    /// The agent, whose program is installed
+    agent: Agent,
+    /// Name of the model, as `bizra models` prints it [default: the first that calls tools]
+    #[arg(long, value_name = "NAME")]
+    model: Option<String>,
+    /// What the agent itself is to be told, after --
+    #[arg(last = true, value_name = "ARGUMENTS")]
+    arguments: Vec<OsString>,
+}
+
+/// An agent that can be configured without a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Agent {
+    /// Claude Code
+    Claude,
+    /// Codex
+    Codex,
+    /// OpenCode
+    Opencode,
+}
+
+/// What an agent has to know of the node.
+struct Endpoint<'a> {
+    /// Without a slash at its end.
+    url: &'a str,
+    token: &'a str,
+    model: &'a str,
+    context: Option<u64>,
+}
+
+/// A program with what it is told.
+#[derive(Debug, PartialEq)]
+struct Configured {
+    program: &'static str,
+    variables: Vec<(&'static str, String)>,
+    arguments: Vec<String>,
+}
+
+/// Becomes the agent; only returns if that fails.
+pub(super) async fn run(
+    args: LaunchArgs,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let client = target.client()?;
+    let listed = client.get(&["inference", "models"]).await?;
+    let model = choose(&listed["models"], args.model.as_deref())?;
+    let name = model["name"].as_str().unwrap_or_default();
+    let context = model["context_length"].as_u64();
+    if let Some(context) = context.filter(|context| *context < CONTEXT_WANTED) {
+        writeln!(
+            say.errors,
+            "{name} reads {context} tokens at once; agents want {CONTEXT_WANTED} and more"
+        )?;
+    }
+    let context = context.map(|context| context.min(CONTEXT_TAKEN));
+    let url = client.shown();
+    let token = client.key_for_answers().await;
+    let endpoint = Endpoint { url: &url, token, model: name, context };
+    let Configured { program, variables, arguments } = configured(args.agent, &endpoint);
+    let path = find(Path::new(program)).ok_or_else(|| {
+        CliError::Usage(format!("there is no program {program} in the PATH; install it first"))
+    })?;
+    let mut command = Command::new(path);
+    command.args(arguments).args(args.arguments).envs(variables);
+    Err(CliError::Output(command.exec()))
+}
+
+/// The model that was named, or the first that an agent can use.
+fn choose<'m>(models: &'m Value, asked: Option<&str>) -> Result<&'m Value, CliError> {
+    let mut models = models.as_array().into_iter().flatten();
+    match asked {
+        Some(name) => models.find(|model| model["name"] == name).ok_or_else(|| {
+            CliError::Usage(format!(
+                "{name} is not among the models that answer now (bizra models); if it is in the catalogue, \
+                 fetch it first: bizra models pull {name}"
+            ))
+        }),
+        None => models.find(|model| is_fit(model)).ok_or_else(|| {
+            let error = "no model here is fit for an agent: it has to call tools and to read 16,384 tokens or \
+                         more. Run bizra engine install, and fetch one: \
+                         bizra models pull llama-3.2-3b-instruct. Or name one with --model";
+            CliError::Usage(error.to_owned())
+        }),
+    }
+}
+
+/// Whether an agent can work with a model at all: its instructions alone have 10,000 tokens.
+fn is_fit(model: &Value) -> bool {
+    let has_room = model["context_length"].as_u64().is_none_or(|tokens| tokens >= 16_384);
+    model["calls_tools"] == true && model["available"] == true && has_room
+}
+
+fn configured(agent: Agent, endpoint: &Endpoint<'_>) -> Configured {
+    let Endpoint { url, token, model, context } = *endpoint;
+    let own = |text: &str| text.to_owned();
+    match agent {
+        Agent::Claude => {
+            let mut variables = vec![
+                ("ANTHROPIC_BASE_URL", own(url)),
+                ("ANTHROPIC_AUTH_TOKEN", own(token)),
+                // For what it does beside the conversation as well.
+                ("ANTHROPIC_MODEL", own(model)),
+                ("ANTHROPIC_DEFAULT_OPUS_MODEL", own(model)),
+                ("ANTHROPIC_DEFAULT_SONNET_MODEL", own(model)),
+                ("ANTHROPIC_DEFAULT_HAIKU_MODEL", own(model)),
+                ("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", own("1")),
+                // It would begin every prompt with another line, so that no server could remember one.
+                ("CLAUDE_CODE_ATTRIBUTION_HEADER", own("0")),
+                // The user's own key is for somebody else.
+                ("ANTHROPIC_API_KEY", String::new()),
+            ];
+            // With less it would refuse before it asks.
+            let context = context.filter(|context| *context >= CONTEXT_WANTED);
+            variables.extend(context.map(|it| ("CLAUDE_CODE_MAX_CONTEXT_TOKENS", it.to_string())));
+            Configured { program: "claude", variables, arguments: Vec::new() }
+        }
+        Agent::Codex => {
+            // Values are TOML, in which JSON strings are strings.
+            let text = |text: String| Value::from(text).to_string();
+            let mut settings = vec![
+                own("model_provider=\"bizra\""),
+                own("model_providers.bizra.name=\"bizra\""),
+                own("model_providers.bizra.wire_api=\"responses\""),
+                own("model_providers.bizra.env_key=\"BIZRA_TOKEN\""),
+                format!("model_providers.bizra.base_url={}", text(format!("{url}/v1"))),
+                format!("model={}", text(own(model))),
+            ];
+            settings.extend(context.map(|context| format!("model_context_window={context}")));
+            let arguments = settings.into_iter().flat_map(|setting| [own("-c"), setting]).collect();
+            let variables = vec![("BIZRA_TOKEN", own(token))];
+            Configured { program: "codex", variables, arguments }
+        }
+        Agent::Opencode => {
+            let mut limit = json!({});
+            if let Some(context) = context {
+                limit = json!({ "limit": { "context": context, "output": context / 2 } });
+            }
+            let config = json!({
+                "model": format!("bizra/{model}"),
+                "provider": { "bizra": {
+                    "npm": "@ai-sdk/openai-compatible",
+                    "name": "bizra",
+                    "options": { "baseURL": format!("{url}/v1"), "apiKey": token },
+                    "models": { (model): limit },
+                } },
+            });
+            let variables = vec![("OPENCODE_CONFIG_CONTENT", config.to_string())];
+            Configured { program: "opencode", variables, arguments: Vec::new() }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_model_that_calls_tools_is_chosen_unless_one_is_named() {
+        let model = |name: &str, calls_tools: bool, available: bool| json!({ "name": name, "calls_tools": calls_tools, "available": available });
+        let models =
+            json!([model("a", false, true), model("b", true, false), model("c", true, true)]);
+        let chosen = |asked| choose(&models, asked).ok().map(|model| model["name"].clone());
+        assert_eq!(chosen(None), Some("c".into()));
+        assert_eq!(chosen(Some("a")), Some("a".into()));
+        assert_eq!(chosen(Some("d")), None);
+        assert!(choose(&json!([model("a", false, true)]), None).is_err());
+    }
+
+    #[test]
+    fn every_agent_is_told_address_token_and_model() {
+        for agent in Agent::value_variants() {
+            let endpoint = Endpoint {
+                url: "http://node:1",
+                token: "secret",
+                model: "m \"q\"",
+                context: Some(99_000),
+            };
+            let told = configured(*agent, &endpoint);
+            let variables: String =
+                told.variables.iter().map(|(_, value)| value.as_str()).collect();
+            let arguments = told.arguments.concat();
+            assert!(variables.contains("secret") && !arguments.contains("secret"), "{told:?}");
+            let all = format!("{variables}{arguments}");
+            assert!(all.contains("http://node:1") && all.contains("99000"), "{told:?}");
+            assert!(all.contains("m \"q\"") || all.contains("m \\\"q\\\""), "{told:?}");
+        }
+    }
+}

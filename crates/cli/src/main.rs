@@ -1,0 +1,81 @@
+//! `bizra`, the command line. Most commands call a running node over HTTP.
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
+
+mod agent;
+mod args;
+mod audit;
+mod backup;
+mod chain;
+mod chaos;
+mod client;
+mod commands;
+mod compare;
+mod constitution;
+mod doctor;
+mod engine;
+mod envelope;
+mod federation;
+mod findings;
+mod generate;
+mod identity;
+mod launch;
+mod ledger;
+mod manual;
+mod models;
+mod patterns;
+mod preferences;
+mod replay;
+mod report;
+mod run;
+mod show;
+mod target;
+mod tlog;
+mod token;
+mod top;
+mod trust;
+
+use std::io::Write;
+use std::process::ExitCode;
+
+use bizra_terminal::error::CliError;
+use clap::Parser;
+
+use crate::args::BizraArgs;
+use crate::commands::run;
+
+fn main() -> ExitCode {
+    if let Some(code) = bizra_engine::program::run_if_asked(std::env::args_os()) {
+        return ExitCode::from(code);
+    }
+    let args = match BizraArgs::try_parse() {
+        Ok(args) => args,
+        Err(shown) if shown.use_stderr() && std::env::args_os().any(|arg| arg == "--json") => {
+            let text = shown.render().to_string();
+            let error = CliError::Usage(text.trim().trim_start_matches("error: ").to_owned());
+            let _ = writeln!(std::io::stdout(), "{}", error.to_json());
+            return ExitCode::from(error.exit_code());
+        }
+        Err(shown) => {
+            let _ = shown.print();
+            return ExitCode::from(u8::try_from(shown.exit_code()).unwrap_or(2));
+        }
+    };
+    let (mut out, mut errors) = (std::io::stdout(), std::io::stderr());
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return failed(&error.into()),
+    };
+    match runtime.block_on(run(args, &mut out, &mut errors)) {
+        Ok(code) => ExitCode::from(code),
+        // Whoever reads has seen enough, as in `bizra actors | head -1`.
+        Err(CliError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {
+            ExitCode::SUCCESS
+        }
+        Err(error) => failed(&error),
+    }
+}
+
+fn failed(error: &CliError) -> ExitCode {
+    let _ = writeln!(std::io::stderr(), "bizra: {}", error.to_text());
+    ExitCode::from(error.exit_code())
+}

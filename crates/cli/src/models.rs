@@ -1,0 +1,304 @@
+//! Models on disk. Without `--url` the commands work on the store of the data directory themselves,
+//! whether or not a node runs there: the store is made for several processes at once.
+
+use std::path::{Path, PathBuf};
+
+use bizra_backends::models::hub::Hub;
+use bizra_backends::models::{Installed, ModelStore, ModelStoreError, StopFlag, catalogue};
+use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::listing::{FileCondition, StoreListing};
+use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
+use bizra_os::clock;
+use bizra_terminal::error::CliError;
+use bizra_terminal::fetch::{ProgressDisplay, SHOW_PAUSE, fetch, show_while, size};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::client::{NodeClient, NodeTarget};
+use crate::commands::Say;
+use crate::show;
+use crate::show::table;
+
+#[derive(Debug, Args)]
+pub(super) struct ModelsArgs {
+    #[command(subcommand)]
+    pub(super) command: Option<ModelsCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum ModelsCommand {
+    /// List the models on this machine and those that can be pulled
+    List,
+    /// Bring a model of the catalogue to this machine; goes on where one was cut off
+    Pull {
+        /// Its name in the list
+        #[arg(value_parser = parse_name)]
+        name: ModelName,
+    },
+    /// Take in a GGUF file of this machine
+    Import {
+        /// The file
+        file: PathBuf,
+        /// What to call it [default: as in the catalogue, otherwise as the file]
+        #[arg(long, value_parser = parse_name)]
+        name: Option<ModelName>,
+        /// Make a link instead of a copy; the file must not be changed then
+        #[arg(long)]
+        link: bool,
+    },
+    /// Hash installed models again; exit code 1 if one is damaged or missing
+    Verify {
+        /// Only this one
+        #[arg(value_parser = parse_name)]
+        name: Option<ModelName>,
+    },
+    /// Remove a model, or what a pull of it left
+    Rm {
+        /// Its name in the list
+        #[arg(value_parser = parse_name)]
+        name: ModelName,
+        /// Also while a process uses it
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+fn parse_name(text: &str) -> Result<ModelName, String> {
+    ModelName::parse(text).map_err(|error| error.to_string())
+}
+
+/// Carries out a command.
+pub(super) async fn run(
+    command: ModelsCommand,
+    target: &NodeTarget,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    if target.url.is_some() {
+        return ask(command, &target.client()?, say).await;
+    }
+    let config = target.config()?;
+    let store = ModelStore::from_config(&config);
+    let catalogue = catalogue(config.inference.models.catalogue.as_deref())?;
+    match command {
+        ModelsCommand::List => {
+            let models = store.list(&catalogue)?;
+            let listing =
+                StoreListing { models, free_bytes: store.free_bytes(), pulls: Vec::new() };
+            say.answer(&json!(listing), list)
+        }
+        ModelsCommand::Pull { name } => {
+            let Some(entry) = catalogue.find(&name) else {
+                return Err(store.unknown(name.as_str(), &catalogue).into());
+            };
+            let hub = Hub::from_config(&config.inference.models)?;
+            let installed = fetch(entry, &store, &hub, say.is_json, say.errors).await?;
+            say.answer(&to_json(&installed), show::fields)
+        }
+        ModelsCommand::Import { file, name, link } => {
+            let installed = import(file, name, link, store, catalogue, say).await?;
+            say.answer(&to_json(&installed), show::fields)
+        }
+        ModelsCommand::Verify { name } => {
+            let stop = StopFlag::default();
+            let work = move |tell: &(dyn Fn(PullProgress) + Send + Sync)| {
+                store.verify(name.as_ref(), &stop, tell)
+            };
+            let models = blocking("verify", say, work).await?;
+            let ok = models.iter().all(|found| found.condition == FileCondition::Ok);
+            say.verdict(&json!({ "ok": ok, "models": models }), "ok", conditions)
+        }
+        ModelsCommand::Rm { name, force } => {
+            let removed = store.remove(&name, &catalogue, force)?;
+            let bytes_freed = removed.bytes_freed;
+            let answer = json!({ "name": name, "removed": true, "bytes_freed": bytes_freed });
+            say.answer(&answer, show::fields)
+        }
+    }
+}
+
+/// The same of a node that was named.
+async fn ask(
+    command: ModelsCommand,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    match command {
+        ModelsCommand::List => say.answer(&client.get(&["models"]).await?, list),
+        ModelsCommand::Pull { name } => follow(&name, client, say).await,
+        ModelsCommand::Import { .. } => {
+            let text =
+                "a file is imported on the machine that it is on: run this there, without --url";
+            Err(CliError::Usage(text.to_owned()))
+        }
+        ModelsCommand::Verify { name } => {
+            let body = name.map_or(json!({}), |name| json!({ "name": name }));
+            let found = client.post(&["models", "verify"], &body).await?;
+            say.verdict(&found, "ok", conditions)
+        }
+        ModelsCommand::Rm { name, force } => {
+            let body = json!({ "name": name, "force": force });
+            say.answer(&client.post(&["models", "remove"], &body).await?, show::fields)
+        }
+    }
+}
+
+/// Has a node pull, and watches until it ends. Whoever interrupts that leaves the node to it.
+async fn follow(name: &ModelName, client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
+    let mut pulling = client.post(&["models", "pull"], &json!({ "name": name })).await?;
+    let mut display = ProgressDisplay::new(name.as_str(), say.is_json);
+    while matches!(pulling["state"].as_str(), Some("queued" | "running")) {
+        let number = |key: &str| pulling[key].as_u64().unwrap_or_default();
+        let reason = pulling["reason"].as_str().map(str::to_owned);
+        let stage = match pulling["stage"].as_str() {
+            Some("checking") => PullStage::Checking,
+            Some("downloading") => PullStage::Downloading,
+            Some("pausing") => PullStage::Pausing,
+            _ => PullStage::Waiting,
+        };
+        let progress =
+            PullProgress { reason, ..PullProgress::of(stage, number("bytes"), number("total")) };
+        display.show(&progress, say.errors)?;
+        tokio::time::sleep(SHOW_PAUSE).await;
+        let id = pulling["id"].as_str().unwrap_or_default().to_owned();
+        pulling = client.get(&["models", "pulls", &id]).await?;
+    }
+    drop(display);
+    let is_done = pulling["state"] == "done";
+    say.answer(&pulling, show::fields)?;
+    Ok(u8::from(!is_done))
+}
+
+async fn import(
+    file: PathBuf,
+    name: Option<ModelName>,
+    is_linked: bool,
+    store: ModelStore,
+    catalogue: ModelCatalogue,
+    say: &mut Say<'_>,
+) -> Result<Installed, CliError> {
+    let called = file.file_name().map(Path::new).unwrap_or(&file).display().to_string();
+    let now_ms = clock::shown_ms();
+    let work = move |tell: &(dyn Fn(PullProgress) + Send + Sync)| {
+        store.import(&file, name, &catalogue, is_linked, now_ms, tell)
+    };
+    blocking(&called, say, work).await
+}
+
+/// Runs work that blocks, and shows how far it is.
+async fn blocking<T: Send + 'static>(
+    called: &str,
+    say: &mut Say<'_>,
+    work: impl FnOnce(&(dyn Fn(PullProgress) + Send + Sync)) -> Result<T, ModelStoreError>
+    + Send
+    + 'static,
+) -> Result<T, CliError> {
+    let (told, heard) = watch::channel(PullProgress::of(PullStage::Waiting, 0, 0));
+    let working = tokio::task::spawn_blocking(move || {
+        work(&move |progress| drop(told.send_replace(progress)))
+    });
+    let working = async { working.await.unwrap_or(Err(ModelStoreError::Panicked)) };
+    show_while(called, say.is_json, say.errors, heard, working).await
+}
+
+fn to_json(installed: &Installed) -> Value {
+    json!({
+        "name": installed.name,
+        "path": installed.path,
+        "sha256": installed.sha256,
+        "bytes": installed.bytes,
+        "architecture": installed.architecture,
+        "quantization": installed.quantization,
+        "parameters": installed.parameters,
+        "context_length": installed.context,
+    })
+}
+
+/// What is here and what can be.
+fn list(answer: &Value) -> String {
+    let header = ["MODEL", "STATE", "SIZE", "FORMAT", "CONTEXT", "MEMORY", "LICENCE", "ABOUT"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    let plain = |value: &Value| show::plain(value);
+    for model in answer["models"].as_array().into_iter().flatten() {
+        let bytes = |key: &str| model[key].as_u64();
+        let mut state = plain(&model["state"]);
+        if let (true, Some(here), Some(all)) =
+            (state == "partial", bytes("bytes_here"), bytes("bytes"))
+        {
+            state = format!("partial {}%", here.saturating_mul(100) / all.max(1));
+        }
+        rows.push(vec![
+            plain(&model["name"]),
+            state,
+            bytes("bytes").map(size).unwrap_or_default(),
+            plain(&model["quantization"]),
+            plain(&model["context_length"]),
+            bytes("memory_bytes").map(size).unwrap_or_default(),
+            plain(&model["licence"]),
+            plain(&model["description"]),
+        ]);
+    }
+    let free = answer["free_bytes"].as_u64().map(|free| format!("{} are free\n", size(free)));
+    table(&rows) + &free.unwrap_or_default()
+}
+
+/// How each was found.
+fn conditions(answer: &Value) -> String {
+    let mut text = String::new();
+    for found in answer["models"].as_array().into_iter().flatten() {
+        let name = show::plain(&found["name"]);
+        let line = match found["condition"].as_str() {
+            Some("ok") => format!("{name}  ok\n"),
+            Some("missing") => {
+                format!("{name}  missing; bring it again: bizra models pull {name}\n")
+            }
+            _ => format!(
+                "{name}  damaged: {}; bring it again: bizra models pull {name}\n",
+                show::plain(&found["reason"])
+            ),
+        };
+        text.push_str(&line);
+    }
+    if text.is_empty() { "no model is installed\n".to_owned() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_readable() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (999, "999 B"),
+            (1000, "1.0 KB"),
+            (491_400_032, "491.4 MB"),
+            (4_683_074_240, "4.68 GB"),
+            (u64::MAX, "18446744073.71 GB"),
+        ] {
+            assert_eq!(size(bytes), text);
+        }
+    }
+
+    #[test]
+    fn an_answer_of_another_shape_is_shown_without_panicking() {
+        for answer in [json!(null), json!({"models": [7]}), json!({"models": [{"name": "\u{1b}"}]})]
+        {
+            assert!(!list(&answer).contains('\u{1b}') && !conditions(&answer).contains('\u{1b}'));
+        }
+    }
+
+    #[test]
+    fn a_partial_model_says_how_far_it_is() {
+        let answer = json!({ "free_bytes": 1_000_000_000_u64, "models": [{
+            "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50,
+            "quantization": "Q4_K_M", "context_length": 8192, "memory_bytes": 400,
+            "licence": "MIT", "description": "small" }] });
+        let expected = "\
+MODEL  STATE        SIZE   FORMAT  CONTEXT  MEMORY  LICENCE  ABOUT
+a      partial 25%  200 B  Q4_K_M  8192     400 B   MIT      small
+1.00 GB are free
+";
+        assert_eq!(list(&answer), expected);
+    }
+}

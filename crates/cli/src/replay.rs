@@ -1,0 +1,316 @@
+//! `bizra envelope replay`: computes a proven answer again, with no node running.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
+use bizra_backends::edge::process::{EngineProcess, answer_text};
+use bizra_config::{Config, EdgeConfig, Engine};
+use bizra_domain::inference::TEMPERATURE_DEFAULT;
+use bizra_domain::inference::conversation::{ChatTurn, Conversation};
+use bizra_domain::inference::fit::AnswerFit;
+use bizra_domain::inference::recorded::{AskedAgain, RecordedAnswer, first_difference};
+use bizra_engine::build_id;
+use bizra_engine::demo::DEMO;
+use bizra_engine::model::{ModelSource, digest};
+use bizra_proof::envelope::Options;
+use bizra_proof::envelope::verify::{read, verify};
+use bizra_terminal::error::CliError;
+use bizra_terminal::fetch::installed_model_of_node;
+use bizra_terminal::printable;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::commands::Say;
+use crate::envelope::{INVALID, VALID, read_bounded};
+
+/// What was looked at, in order, and whether it held.
+#[derive(Debug, Default)]
+struct ReplayReport {
+    checks: Vec<(&'static str, bool, String)>,
+}
+
+impl ReplayReport {
+    fn note(&mut self, check: &'static str, passed: bool, detail: impl Into<String>) -> bool {
+        self.checks.push((check, passed, detail.into()));
+        passed
+    }
+
+    fn is_reproduced(&self) -> bool {
+        self.checks.iter().all(|(_, passed, _)| *passed)
+            && self.checks.last().is_some_and(|(check, ..)| *check == "text")
+    }
+}
+
+/// Verifies the envelope in `bytes` as of when it was made, computes its text again from `asked` with
+/// the model at `model` (otherwise the one inside the program), and says whether the same text came.
+/// Answers the exit code.
+///
+/// # Errors
+/// When `out` cannot be written.
+pub(super) async fn replay(
+    input: &mut dyn std::io::Read,
+    is_check: bool,
+    model: Option<&Path>,
+    config: &Config,
+    asked: AskedAgain,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let bytes = read_bounded(input)?;
+    let mut replay = ReplayReport::default();
+    run(&bytes, is_check, model, config, asked, &mut replay).await;
+    let (verb, out) = (if is_check { "accepted" } else { "reproduced" }, &mut *say.out);
+    let reproduced = replay.is_reproduced();
+    if say.is_json {
+        let check = |(check, passed, detail): &(&str, bool, String)| json!({ "check": check, "passed": passed, "detail": detail });
+        let checks: Vec<Value> = replay.checks.iter().map(check).collect();
+        let report = json!({ verb: reproduced, "checks": checks });
+        write!(out, "{}", printable::json(&report, true))?;
+    } else {
+        for (check, passed, detail) in &replay.checks {
+            let verdict = if *passed { "ok" } else { "FAILED" };
+            writeln!(out, "{check:<13} {verdict}  {}", printable::line(detail))?;
+        }
+        writeln!(out, "{}", if reproduced { verb.to_owned() } else { format!("not {verb}") })?;
+    }
+    Ok(if reproduced { VALID } else { INVALID })
+}
+
+/// Goes on until something does not hold.
+async fn run(
+    bytes: &[u8],
+    is_check: bool,
+    model: Option<&Path>,
+    config: &Config,
+    asked: AskedAgain,
+    replay: &mut ReplayReport,
+) -> Option<()> {
+    let envelope = match read(bytes) {
+        Ok(envelope) => envelope,
+        Err((code, error)) => {
+            replay.note("envelope", false, format!("{}: {error}", code.as_str()));
+            return None;
+        }
+    };
+    // It may be long past its time; what it says was true when it was made.
+    let made = envelope["timestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
+    let at_ms = made.unwrap_or_else(Timestamp::now).as_millisecond();
+    let report = verify(bytes, at_ms, &Options::default());
+    if let Some(error) = &report.error {
+        replay.note("envelope", false, error);
+        return None;
+    }
+    replay.note("envelope", true, "genuine, as of when it was made");
+
+    let payload = &envelope["payload"];
+    let recorded =
+        if is_check { RecordedAnswer::read_any(payload) } else { RecordedAnswer::read(payload) };
+    let recorded = match recorded {
+        Ok(recorded) => recorded,
+        Err(error) => {
+            replay.note("record", false, error.to_string());
+            return None;
+        }
+    };
+    let request = match recorded.request(asked) {
+        Ok(request) => request,
+        Err(error) => {
+            replay.note("question", false, error.to_string());
+            return None;
+        }
+    };
+    replay.note("question", true, "what was asked");
+
+    // Some chat templates tell the date.
+    let made = made.unwrap_or_else(Timestamp::now);
+    let installed = || installed_by_name(config, payload["model"].as_str());
+    let source = model.map(Path::to_owned).or_else(installed).map_or(DEMO, ModelSource::Path);
+    let found = digest(&source, None).map_or_else(|error| error.to_string(), |known| known.digest);
+    if found != recorded.model_digest {
+        let theirs = &recorded.model_digest;
+        let hint = if model.is_none() { "; name the file of that by --model" } else { "" };
+        replay.note(
+            "model",
+            false,
+            format!("this one is {found}, the answer is of {theirs}{hint}"),
+        );
+        return None;
+    }
+    replay.note("model", true, found);
+    if is_check {
+        let fit = match BuiltInEngine::start_alone(&source).await {
+            Ok(engine) => engine.check(&request, &recorded.claimed(), made).await,
+            Err(error) => {
+                replay.note("engine", false, error.to_string());
+                return None;
+            }
+        };
+        note_fit(fit, request.sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT), replay);
+        return Some(());
+    }
+
+    let engine = match engine_of(&recorded, &source, config).await {
+        Ok(engine) => engine,
+        Err(reason) => {
+            replay.note("engine", false, reason);
+            return None;
+        }
+    };
+    // Another build may compute other numbers in the last place, and then another token.
+    let ours = engine.build();
+    let is_same_engine = recorded.engine.as_deref() == Some(ours);
+    let detail = match &recorded.engine {
+        Some(_) if is_same_engine => ours.to_owned(),
+        Some(theirs) => format!("another build: it was {theirs}, this is {ours}"),
+        None => format!("it does not say which build it was; this is {ours}"),
+    };
+    // Not a failure by itself: the same text may come nevertheless.
+    replay.note("engine", true, detail);
+    let text = match answer_text(&*engine, &request, made).await {
+        Ok(text) => text,
+        Err(error) => {
+            replay.note("text", false, error.to_string());
+            return None;
+        }
+    };
+
+    match first_difference(&text, &recorded.text) {
+        None => replay.note("text", true, format!("the same {} bytes", text.len())),
+        Some(at) => {
+            let why = match &recorded.engine {
+                Some(engine) if !build_id::is_own(engine) => {
+                    "; llama.cpp chooses another token where two are nearly as likely if other requests \
+                     run or ran beside this one, so this proves nothing"
+                }
+                _ if is_same_engine => "",
+                _ => "; another build may compute another text, so this proves nothing",
+            };
+            replay.note("text", false, format!("differs at byte {at}{why}"))
+        }
+    };
+    Some(())
+}
+
+/// Says how well an answer of this temperature fits its model.
+fn note_fit(fit: Result<AnswerFit, impl Display>, temperature: f64, replay: &mut ReplayReport) {
+    match fit {
+        Ok(fit) => {
+            let AnswerFit { tokens, possible, mean_gap, largest_gap, deviation } = fit;
+            let detail = format!(
+                "of {tokens} tokens it could have chosen {possible}; mean gap {mean_gap:.3}, largest \
+                 {largest_gap:.2}, deviation {deviation:.1}"
+            );
+            replay.note("text", fit.is_own(temperature), detail);
+        }
+        Err(error) => _ = replay.note("text", false, error.to_string()),
+    }
+}
+
+/// The file of an installed model.
+fn installed_by_name(config: &Config, name: Option<&str>) -> Option<PathBuf> {
+    let mut config = config.clone();
+    config.inference.edge.model = Some(name?.into());
+    installed_model_of_node(&config)
+}
+
+/// Starts the engine that computed the answer: another one computes other numbers.
+async fn engine_of(
+    recorded: &RecordedAnswer,
+    source: &ModelSource,
+    config: &Config,
+) -> Result<Box<dyn EngineProcess>, String> {
+    let theirs = recorded.engine.as_deref().filter(|engine| !build_id::is_own(engine));
+    let Some(theirs) = theirs else {
+        let engine = BuiltInEngine::start_alone(source).await;
+        return Ok(Box::new(engine.map_err(|error| error.to_string())?));
+    };
+    let ModelSource::Path(path) = source else {
+        return Err(format!("{theirs} computed it; name the file of the model by --model"));
+    };
+    let edge = EdgeConfig { engine: Engine::LlamaServer, ..config.inference.edge.clone() };
+    let settings = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
+    let settings = settings.ok_or_else(|| format!("{theirs} computed it, which is not here"))?;
+    // One request at a time: others beside it would change the last places of its numbers.
+    let settings = LlamaServerSettings { parallel: 1, ..settings };
+    let server = LlamaServer::start(path, &settings).await;
+    Ok(Box::new(server.map_err(|error| error.to_string())?))
+}
+
+/// What was asked, from the body of a request: of `/api/v1/inference/generate`, or with `messages` as
+/// other interfaces have them.
+///
+/// # Errors
+/// When it is none.
+pub(super) fn asked_in(text: &str) -> Result<AskedAgain, CliError> {
+    let usage = |reason: &str| CliError::Usage(format!("--request: {reason}"));
+    let body: Value = serde_json::from_str(text).map_err(|error| usage(&error.to_string()))?;
+    let string = |value: &Value| value.as_str().map(str::to_owned);
+    if body["preferences_of"].is_string() || body["bizra"]["preferences_of"].is_string() {
+        let error = "it was asked with preferences, which it does not hold; give --prompt, and as \
+                     --system the instructions, an empty line, and preferences.text of the answer";
+        return Err(usage(error));
+    }
+    if let Some(prompt) = string(&body["prompt"]) {
+        return Ok(AskedAgain { prompt, system: string(&body["system"]), history: Vec::new() });
+    }
+    let messages = body["messages"].as_array();
+    let messages = messages.ok_or_else(|| usage("it has neither prompt nor messages"))?;
+    // Anthropic's interface has the instructions beside the messages.
+    let mut turns = Vec::from_iter(text_of(&body["system"]).map(ChatTurn::system));
+    for message in messages {
+        let text = text_of(&message["content"]).ok_or_else(|| usage("a message has no text"))?;
+        turns.push(match message["role"].as_str() {
+            Some("system" | "developer") => ChatTurn::system(text),
+            Some("user") => ChatTurn::user(text),
+            Some("assistant") => ChatTurn::assistant(text),
+            _ => return Err(usage("a message has no role, or one that no answer is of")),
+        });
+    }
+    let Conversation { system, history, prompt } =
+        Conversation::of(turns).ok_or_else(|| usage("messages is empty"))?;
+    Ok(AskedAgain { prompt: prompt.text().to_owned(), system, history })
+}
+
+/// The text of a message's content, which may come in parts.
+fn text_of(content: &Value) -> Option<String> {
+    match content {
+        Value::String(text) => Some(text.clone()),
+        Value::Array(parts) => {
+            let texts: Option<Vec<_>> = parts.iter().map(|part| part["text"].as_str()).collect();
+            texts.map(|texts| texts.join("\n"))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_was_asked_is_read_from_either_kind_of_body() {
+        let plain = asked_in(r#"{"prompt":"p","system":"s","max_tokens":3}"#).unwrap();
+        assert_eq!((plain.prompt.as_str(), plain.system.as_deref()), ("p", Some("s")));
+        let beside = asked_in(r#"{"system":"s","messages":[{"role":"user","content":"p"}]}"#);
+        assert_eq!(beside.unwrap().system.as_deref(), Some("s"));
+        let chat = asked_in(
+            r#"{"messages":[{"role":"system","content":"s"},{"role":"user","content":"a"},
+                {"role":"assistant","content":"b"},
+                {"role":"user","content":[{"type":"text","text":"p"}]}]}"#,
+        )
+        .unwrap();
+        let history = vec![ChatTurn::user("a"), ChatTurn::assistant("b")];
+        assert_eq!(chat, AskedAgain { history, ..plain });
+        for body in [
+            r#"{"prompt":"p","preferences_of":"ann"}"#,
+            r#"{"messages":[{"role":"user","content":"p"}],"bizra":{"preferences_of":"ann"}}"#,
+            "",
+            "[]",
+            "{}",
+            r#"{"messages":[{"role":"tool","content":"x"}]}"#,
+        ] {
+            assert!(matches!(asked_in(body), Err(CliError::Usage(_))), "{body}");
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! How the commands find a node, and what they trust it with.
+//!
+//! One that was named (`--url`) is spoken to there. Otherwise the data directory tells: whoever holds
+//! its lock wrote there where it listens and which certificate it shows. If nobody holds it, nobody is asked:
+//! any program of this machine could listen where the node would, and read the prompt.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bizra_config::{Config, Flags, ValueSources};
+use bizra_store::address_file::Reached;
+use bizra_store::lock::Holder;
+use bizra_store::{address_file, lock, token_file};
+use bizra_terminal::error::CliError;
+use reqwest::Url;
+use zeroize::Zeroizing;
+
+use crate::client::NodeClient;
+use crate::trust::ServerTrust;
+
+/// How a node is found.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeTarget {
+    /// `--url`
+    pub url: Option<String>,
+    /// `--data-dir`
+    pub data_dir: Option<PathBuf>,
+    /// `--token`
+    pub token: Option<String>,
+    /// `--ca`
+    pub ca: Option<PathBuf>,
+}
+
+/// Where a node is, or may be.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct NodeAddress {
+    url: Url,
+    trust: ServerTrust,
+}
+
+impl NodeTarget {
+    /// The configuration that the node itself would read.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    pub(crate) fn config(&self) -> Result<Config, CliError> {
+        Ok(self.config_with_sources()?.0)
+    }
+
+    /// The same, and who set what.
+    ///
+    /// # Errors
+    /// When it cannot be read.
+    pub(super) fn config_with_sources(&self) -> Result<(Config, ValueSources), CliError> {
+        let flags = Flags { data_dir: self.data_dir.clone(), ..Flags::default() };
+        Ok(Config::load_with_sources(None, bizra_terminal::args::environment(), &flags)?)
+    }
+
+    /// The token: as given, or as the node wrote it down.
+    ///
+    /// # Errors
+    /// When none was given and none can be read that only its owner knows.
+    pub(crate) fn token(&self) -> Result<String, CliError> {
+        match &self.token {
+            Some(token) => Ok(token.clone()),
+            None => Ok(read_token(&self.config()?.node.data_dir)?.to_string()),
+        }
+    }
+
+    /// A client for it. A token is sent if there is one: most endpoints need none from loopback.
+    ///
+    /// # Errors
+    /// When the URL is not one, the configuration cannot be read, or no certificate can be trusted.
+    pub(crate) fn client(&self) -> Result<NodeClient, CliError> {
+        let place = self.place()?;
+        let (token, unusable) = match self.token() {
+            Ok(token) => (Some(token), None),
+            Err(CliError::Token(error)) => (None, Some(error)),
+            Err(CliError::NoToken(_) | CliError::Config(_)) => (None, None),
+            Err(error) => return Err(error),
+        };
+        NodeClient::new(place.url, &place.trust, token, unusable)
+    }
+
+    fn place(&self) -> Result<NodeAddress, CliError> {
+        let named = || self.ca.clone().map_or(ServerTrust::System, ServerTrust::File);
+        if let Some(url) = &self.url {
+            return Ok(NodeAddress { url: parse(url)?, trust: named() });
+        }
+        let data_dir = self.config()?.node.data_dir;
+        let reached = running(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
+        let trust = reached.certificate.map_or_else(named, ServerTrust::Exactly);
+        Ok(NodeAddress { url: parse(&reached.url)?, trust })
+    }
+}
+
+/// What the node that runs on the directory says about itself, if there is one and it says so.
+///
+/// # Errors
+/// When it cannot be told whether there is one, or others could have written what it says.
+pub(super) fn running(data_dir: &Path) -> Result<Option<Reached>, CliError> {
+    match lock::holder(data_dir)? {
+        Holder::None => Ok(None),
+        Holder::Process(pid) => Ok(address_file::read(data_dir, pid)?),
+    }
+}
+
+fn parse(text: &str) -> Result<Url, CliError> {
+    // As other programs are given the address.
+    let root =
+        ["/api/v1", "/v1"].iter().find_map(|end| text.trim_end_matches('/').strip_suffix(end));
+    match root.unwrap_or(text).parse::<Url>() {
+        Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(url),
+        _ => {
+            let form = "http://host:port or https://host:port";
+            Err(CliError::Usage(format!("--url {text:?} is not of the form {form}")))
+        }
+    }
+}
+
+fn read_token(data_dir: &Path) -> Result<Zeroizing<String>, CliError> {
+    token_file::read(data_dir).map_err(|error| match error.is_absent() {
+        true => CliError::NoToken(error),
+        false => CliError::Token(Arc::new(error)),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::Permissions;
+    use std::net::SocketAddr;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn a_url_that_is_none_is_refused_with_2() {
+        let target = |url: &str| NodeTarget { url: Some(url.to_owned()), ..NodeTarget::default() };
+        for url in ["", "localhost:3001", "ftp://localhost", "/path", "http://"] {
+            let error = target(url).client().unwrap_err();
+            assert_eq!(error.exit_code(), 2, "{url}");
+            assert!(error.to_string().contains(url), "{error}");
+        }
+        assert!(target("http://localhost:3001/prefix/").client().is_ok());
+    }
+
+    #[test]
+    fn the_token_is_read_without_its_line_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let write_token = |text: &str| {
+            let path = dir.path().join(token_file::FILE_NAME);
+            std::fs::write(&path, text).unwrap();
+            std::fs::set_permissions(path, Permissions::from_mode(0o600)).unwrap();
+        };
+        assert!(matches!(read_token(dir.path()), Err(CliError::NoToken(_))));
+        write_token("\n");
+        assert!(matches!(read_token(dir.path()), Err(CliError::Token(_))));
+        let token = "A".repeat(43);
+        write_token(&format!("{token}\n"));
+        assert_eq!(*read_token(dir.path()).unwrap(), token);
+    }
+
+    #[test]
+    fn what_nobody_holds_the_lock_for_is_no_running_node() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(running(&dir.path().join("absent")).unwrap(), None);
+        let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
+        let told = address_file::AddressFile::of(dir.path(), address);
+        told.write(None);
+        assert_eq!(running(dir.path()).unwrap(), None, "a node that is gone left it");
+        let _lock = lock::DirLock::acquire(dir.path()).unwrap();
+        assert_eq!(running(dir.path()).unwrap(), Some(Reached::here(address, None)));
+    }
+}

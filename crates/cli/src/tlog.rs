@@ -1,0 +1,127 @@
+//! `bizra log`: holds a node to what its transparency log was.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::Path;
+
+use bizra_os::private_file;
+use bizra_proof::tlog::{Hash, LogKey, SignedCheckpoint, Tile, Tree, is_consistent};
+use bizra_terminal::error::CliError;
+use serde_json::json;
+
+use crate::client::NodeClient;
+use crate::commands::Say;
+use crate::show;
+
+/// Checks that the node's log begins with all that it held at the checkpoint in `file`, and keeps the new
+/// checkpoint there. Without that file the node is taken at its word. `new_key` signs it if the one in the file
+/// no longer does. Answers the exit code: 1 if the log was rewritten, and then the file stays.
+///
+/// # Errors
+/// When nobody answers, what is answered is not signed by the key in the file, or the file cannot be read or
+/// written.
+pub(super) async fn check(
+    file: &Path,
+    new_key: Option<LogKey>,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let failed = |reason: String| CliError::Usage(format!("{}: {reason}", file.display()));
+    let kept = match fs::read_to_string(file) {
+        Ok(text) => Some(read_kept(&text).map_err(&failed)?),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
+        Err(error) => return Err(failed(error.to_string())),
+    };
+    let strange = |reason: &dyn std::fmt::Display| client.strange(reason.to_string());
+    let key = match (new_key, &kept) {
+        (Some(new), _) => new.key,
+        (None, Some(kept)) => kept.key,
+        (None, None) => {
+            let key = LogKey::from_text(text(client, "log/key").await?.trim());
+            key.map_err(|error| strange(&error))?.key
+        }
+    };
+    let now = SignedCheckpoint::open(&text(client, "log/checkpoint").await?, &key);
+    let now = now.map_err(|error| match kept {
+        Some(_) => failed(
+            "the key in it does not sign this node's log. Another node's log takes another file; after a change of \
+             the identity, --log-key names the new key"
+                .to_owned(),
+        ),
+        None => strange(&error),
+    })?;
+    let is_continued = match &kept {
+        Some(kept) => continues(client, kept, &now).await?,
+        None => true,
+    };
+    let log_key = LogKey { log: now.checkpoint.log, key };
+    let is_same_log = kept.as_ref().is_none_or(|it| it.checkpoint.log == now.checkpoint.log);
+    let before = kept.as_ref().map(|kept| kept.checkpoint.size);
+    let remark = match (is_continued, is_same_log) {
+        (true, true) => None,
+        (true, false) => {
+            Some("the store was copied or restored; its new log begins with the old one")
+        }
+        (false, true) => Some("the log was rewritten: it does not begin with what it held before"),
+        (false, false) => {
+            Some("another log, which does not begin with the old one: entries are missing")
+        }
+    };
+    if is_continued {
+        let name = file.file_name().and_then(|name| name.to_str());
+        let name = name.ok_or_else(|| failed("it is no name of a file".to_owned()))?;
+        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let text = format!("{log_key}\n\n{}", now.note);
+        private_file::write(dir.unwrap_or(Path::new(".")), name, text.as_bytes())?;
+    }
+    let answer = json!({
+        "continued": is_continued,
+        "remark": remark,
+        "entries": now.checkpoint.size,
+        "entries_before": before,
+        "key": log_key.to_string(),
+        // Two signed checkpoints that contradict each other convince others.
+        "checkpoint": (!is_continued).then_some(now.note),
+    });
+    say.verdict(&answer, "continued", show::fields)
+}
+
+/// Reads the file: the key, an empty line, and the checkpoint.
+fn read_kept(text: &str) -> Result<SignedCheckpoint, String> {
+    let (key, note) = text.split_once("\n\n").unwrap_or_default();
+    let key = LogKey::from_text(key).map_err(|error| error.to_string())?;
+    SignedCheckpoint::open(note, &key.key).map_err(|error| error.to_string())
+}
+
+async fn text(client: &NodeClient, path: &str) -> Result<String, CliError> {
+    let bytes = client.file(path).await?;
+    String::from_utf8(bytes).map_err(|error| client.strange(error.to_string()))
+}
+
+/// Whether the log that is signed `now` begins with the one that was signed `before`.
+async fn continues(
+    client: &NodeClient,
+    before: &SignedCheckpoint,
+    now: &SignedCheckpoint,
+) -> Result<bool, CliError> {
+    let (before, now) = (&before.checkpoint, &now.checkpoint);
+    let mut needed = Vec::new();
+    let mut tree = Tree::new(now.size, |tile| {
+        needed.push(tile);
+        Ok::<_, Infallible>(Vec::new())
+    });
+    // Only to see which tiles it takes.
+    let Ok(_) = tree.consistency(before.size);
+    drop(tree);
+    let mut tiles: Vec<(Tile, Vec<Hash>)> = Vec::new();
+    for tile in needed {
+        let bytes = client.file(&format!("log/tile/{}", tile.path())).await?;
+        tiles.push((tile, bytes.as_chunks().0.to_vec()));
+    }
+    let mut tree = Tree::new(now.size, |tile| {
+        let found = tiles.iter().find(|(it, _)| *it == tile);
+        Ok::<_, Infallible>(found.map(|(_, hashes)| hashes.clone()).unwrap_or_default())
+    });
+    let Ok(proof) = tree.consistency(before.size);
+    Ok(is_consistent((before.size, &before.root), (now.size, &now.root), &proof))
+}

@@ -1,0 +1,395 @@
+//! What `bizra top` shows, and what each key does.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bizra_terminal::error::CliError;
+use ratatui::crossterm::event::{Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
+use ratatui::widgets::TableState;
+use serde_json::Value;
+use tokio::time::Instant;
+
+use crate::top::chat::{Chat, Question};
+use crate::top::feed::{News, Subject};
+use crate::top::input::Input;
+use crate::top::tree::{Actor, Tree};
+
+/// Events that are kept; the oldest go first.
+const EVENTS_MAX: usize = 1000;
+
+/// Looks at the node's health whose times are kept: some minutes.
+const TIMES_MAX: usize = 200;
+
+/// Lines of a page.
+const PAGE: usize = 10;
+
+/// What fills the screen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum View {
+    #[default]
+    Node,
+    Actors,
+    Chat,
+    Machines,
+    Log,
+}
+
+impl View {
+    pub(super) const ALL: [(Self, &'static str); 5] = [
+        (Self::Node, "Node"),
+        (Self::Actors, "Actors"),
+        (Self::Chat, "Chat"),
+        (Self::Machines, "Machines"),
+        (Self::Log, "Log"),
+    ];
+
+    fn moved(self, by: usize) -> Self {
+        Self::ALL[(self as usize + by) % Self::ALL.len()].0
+    }
+}
+
+/// What is asked before anything else can be done.
+#[derive(Debug)]
+pub(super) enum Dialog {
+    Help,
+    /// Whether this actor is to fail.
+    Fail(String),
+    /// The node's token, and why it is asked for; then this actor is to fail, if it was about one.
+    Token {
+        input: Input,
+        reason: String,
+        actor: Option<String>,
+    },
+}
+
+/// What the keys ask for and the screen cannot do by itself.
+#[derive(Debug)]
+pub(super) enum Action {
+    Quit,
+    Fail(String),
+    /// Speak to the node with this token from now on.
+    UseToken(String),
+    Ask(Question),
+    StopAnswer,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct App {
+    pub(super) view: View,
+    pub(super) dialog: Option<Dialog>,
+    /// What became of the last command, until the next key.
+    pub(super) notice: String,
+    /// Whether colours may be used.
+    pub(super) is_coloured: bool,
+
+    /// Where the node was found; empty before.
+    pub(super) url: String,
+    /// Why it does not answer, if it does not.
+    pub(super) gone: Option<String>,
+    pub(super) health: Value,
+    pub(super) models: Value,
+    pub(super) backends: Value,
+    pub(super) machines: Value,
+    /// How long it took to tell its health, the last time first; none where it did not answer.
+    pub(super) times: VecDeque<Option<Duration>>,
+    /// Requests that it answered a second lately, and when it was last asked for their number.
+    pub(super) request_rate: f64,
+    counted: Option<Instant>,
+
+    pub(super) tree: Tree,
+    tree_seen: Option<Instant>,
+    pub(super) selected: String,
+    pub(super) table: TableState,
+    pub(super) has_details: bool,
+    /// The name that is looked for, while somebody types it.
+    pub(super) search: Option<Input>,
+
+    pub(super) chat: Chat,
+    pub(super) draft: Input,
+    pub(super) model: Option<String>,
+    /// Lines below the lower end of the conversation, and of the log.
+    pub(super) chat_scroll: usize,
+    pub(super) log_scroll: usize,
+    /// What happened, the last one first.
+    pub(super) events: VecDeque<Value>,
+}
+
+impl App {
+    pub(super) fn new(is_coloured: bool) -> Self {
+        Self { is_coloured, ..Self::default() }
+    }
+
+    /// Takes in what became known of the node.
+    pub(super) fn take(&mut self, news: News) {
+        match news {
+            News::Found(url) => self.url = url,
+            News::Event(event) => {
+                self.events.push_front(event);
+                self.events.truncate(EVENTS_MAX);
+                // Whoever has scrolled up goes on seeing the same.
+                if self.log_scroll > 0 {
+                    self.log_scroll += 1;
+                }
+            }
+            News::Gone(error) => {
+                if is_token_wanted(&error) && self.dialog.is_none() && self.gone.is_none() {
+                    self.ask_for_token(&error, None);
+                }
+                self.gone = Some(error.to_text());
+                self.add_time(None);
+            }
+            News::Seen(subject, answer, time) => {
+                self.gone = None;
+                match subject {
+                    Subject::Health => self.take_health(answer, time),
+                    Subject::Actors => self.take_actors(answer),
+                    Subject::Models => self.models = answer,
+                    Subject::Backends => self.backends = answer,
+                    Subject::Machines => self.machines = answer,
+                }
+            }
+        }
+    }
+
+    fn take_health(&mut self, health: Value, time: Duration) {
+        let served = |health: &Value| health["requests_served"].as_f64();
+        let now = Instant::now();
+        let before = self.counted.replace(now).zip(served(&self.health));
+        if let (Some((then, before)), Some(served)) = (before, served(&health)) {
+            // A node that was started again counts from zero.
+            let more = if served >= before { served - before } else { served };
+            self.request_rate = more / now.duration_since(then).as_secs_f64().max(0.001);
+        }
+        self.health = health;
+        self.add_time(Some(time));
+    }
+
+    fn add_time(&mut self, time: Option<Duration>) {
+        self.times.push_front(time);
+        self.times.truncate(TIMES_MAX);
+    }
+
+    fn take_actors(&mut self, mut answer: Value) {
+        let Ok(actors) = serde_json::from_value::<Vec<Actor>>(answer["actors"].take()) else {
+            return;
+        };
+        let now = Instant::now();
+        let before = self.tree_seen.replace(now);
+        self.tree.update(actors, now.duration_since(before.unwrap_or(now)));
+    }
+
+    /// Takes in what became of a failure that was asked for.
+    pub(super) fn take_outcome(&mut self, actor: String, outcome: Result<Value, CliError>) {
+        match outcome {
+            Ok(_) => self.notice = format!("{actor} was made to fail"),
+            Err(error) if is_token_wanted(&error) => self.ask_for_token(&error, Some(actor)),
+            Err(error) => self.notice = error.to_text(),
+        }
+    }
+
+    fn ask_for_token(&mut self, error: &CliError, actor: Option<String>) {
+        let (input, reason) = (Input::default(), error.to_text());
+        self.dialog = Some(Dialog::Token { input, reason, actor });
+    }
+
+    /// Does what a key or pasted text says. What else a terminal tells, such as a new size, needs nothing but to be
+    /// drawn.
+    pub(super) fn handle(&mut self, event: Event) -> Option<Action> {
+        match event {
+            Event::Key(key) if key.kind != KeyEventKind::Release => self.press(key),
+            Event::Paste(text) => {
+                if let Some(input) = self.input() {
+                    input.insert(&text);
+                }
+                None
+            }
+            _ => None,
+        }
+    }
+
+    /// Where text goes that is typed now.
+    fn input(&mut self) -> Option<&mut Input> {
+        match (&mut self.dialog, self.view) {
+            (Some(Dialog::Token { input, .. }), _) => Some(input),
+            (Some(_), _) => None,
+            (None, View::Chat) => Some(&mut self.draft),
+            (None, View::Actors) => self.search.as_mut(),
+            (None, _) => None,
+        }
+    }
+
+    fn press(&mut self, key: KeyEvent) -> Option<Action> {
+        self.notice.clear();
+        let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
+        if is_control && key.code == KeyCode::Char('c') {
+            let is_answering = self.view == View::Chat && self.chat.is_running();
+            return Some(if is_answering { self.stop_answer() } else { Action::Quit });
+        }
+        if let Some(dialog) = self.dialog.take() {
+            return self.press_in_dialog(dialog, key);
+        }
+        match key.code {
+            KeyCode::F(1) => self.dialog = Some(Dialog::Help),
+            KeyCode::F(10) => return Some(Action::Quit),
+            KeyCode::Tab => self.view = self.view.moved(1),
+            KeyCode::BackTab => self.view = self.view.moved(View::ALL.len() - 1),
+            _ if self.view == View::Chat => return self.press_in_chat(key, is_control),
+            _ if self.view == View::Actors && self.search.is_some() => self.press_in_search(key),
+            _ if self.view == View::Actors && self.press_in_actors(key, is_control) => {}
+            KeyCode::Char('q') => return Some(Action::Quit),
+            KeyCode::Char('?' | 'h') => self.dialog = Some(Dialog::Help),
+            KeyCode::Char(digit @ '1'..='5') => {
+                self.view = View::default().moved(digit as usize - '1' as usize);
+            }
+            code if self.view == View::Log => scroll(&mut self.log_scroll, code),
+            _ => {}
+        }
+        None
+    }
+
+    fn press_in_dialog(&mut self, dialog: Dialog, key: KeyEvent) -> Option<Action> {
+        match (dialog, key.code) {
+            (Dialog::Fail(actor), KeyCode::Char('y' | 'Y')) => return Some(Action::Fail(actor)),
+            // Any other key closes these.
+            (Dialog::Help | Dialog::Fail(_), _) | (_, KeyCode::Esc) => {}
+            (Dialog::Token { input, actor, .. }, KeyCode::Enter) => {
+                // Asked for again once the token is in use.
+                self.dialog = actor.map(Dialog::Fail);
+                return Some(Action::UseToken(input.text.trim().to_owned()));
+            }
+            (Dialog::Token { mut input, reason, actor }, _) => {
+                input.press(key);
+                self.dialog = Some(Dialog::Token { input, reason, actor });
+            }
+        }
+        None
+    }
+
+    fn press_in_search(&mut self, key: KeyEvent) {
+        let Some(mut input) = self.search.take() else { return };
+        match key.code {
+            // The rows stay as they are until the search is ended.
+            KeyCode::Enter | KeyCode::Up | KeyCode::Down => return,
+            KeyCode::Esc => input.text.clear(),
+            _ => {
+                input.press(key);
+                self.search = Some(input.clone());
+            }
+        }
+        self.tree.search = input.text.to_lowercase();
+    }
+
+    /// False for a key that means nothing here.
+    fn press_in_actors(&mut self, key: KeyEvent, is_control: bool) -> bool {
+        let rows = self.tree.rows();
+        let at = rows.iter().position(|row| row.actor.name == self.selected).unwrap_or_default();
+        let row = rows.get(at);
+        let name = row.map(|row| row.actor.name.clone()).unwrap_or_default();
+        let last = rows.len().saturating_sub(1);
+        let to = match key.code {
+            KeyCode::F(9) if row.is_some() => {
+                self.dialog = Some(Dialog::Fail(name));
+                return true;
+            }
+            KeyCode::Char('k') if is_control && row.is_some() => {
+                self.dialog = Some(Dialog::Fail(name));
+                return true;
+            }
+            KeyCode::Up | KeyCode::Char('k') => at.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => at + 1,
+            KeyCode::PageUp => at.saturating_sub(PAGE),
+            KeyCode::PageDown => at + PAGE,
+            KeyCode::Home | KeyCode::Char('g') => 0,
+            KeyCode::End | KeyCode::Char('G') => last,
+            KeyCode::Char(' ' | '+' | '-') | KeyCode::Left | KeyCode::Right => {
+                let is_group = row.is_some_and(|row| !row.actor.children.is_empty());
+                if is_group && !self.tree.folded.remove(&name) {
+                    self.tree.folded.insert(name);
+                }
+                return true;
+            }
+            KeyCode::Enter => {
+                self.has_details = !self.has_details;
+                return true;
+            }
+            KeyCode::Esc => {
+                self.has_details = false;
+                self.tree.search.clear();
+                return true;
+            }
+            KeyCode::Char('/') | KeyCode::F(3 | 4) => {
+                self.search = Some(Input::default());
+                self.tree.search.clear();
+                return true;
+            }
+            KeyCode::Char('s' | '>') | KeyCode::F(6) => {
+                self.tree.order = self.tree.order.next();
+                return true;
+            }
+            _ => return false,
+        };
+        if let Some(row) = rows.get(to.min(last)) {
+            self.selected = row.actor.name.clone();
+        }
+        true
+    }
+
+    fn press_in_chat(&mut self, key: KeyEvent, is_control: bool) -> Option<Action> {
+        match key.code {
+            KeyCode::Esc if self.chat.is_running() => return Some(self.stop_answer()),
+            KeyCode::Esc => self.view = View::Node,
+            KeyCode::Enter => {
+                if self.draft.text.trim().is_empty() || self.chat.is_running() {
+                    return None;
+                }
+                self.chat_scroll = 0;
+                let text = std::mem::take(&mut self.draft).text;
+                let model = self.model.as_deref().unwrap_or("auto");
+                return Some(Action::Ask(self.chat.ask(text, model)));
+            }
+            KeyCode::Char('o') if is_control => self.model = self.next_model(),
+            KeyCode::Char('n') if is_control && !self.chat.is_running() => {
+                self.chat.messages.clear();
+            }
+            KeyCode::PageUp | KeyCode::PageDown | KeyCode::Up | KeyCode::Down => {
+                scroll(&mut self.chat_scroll, key.code);
+            }
+            _ => self.draft.press(key),
+        }
+        None
+    }
+
+    fn stop_answer(&mut self) -> Action {
+        self.chat.stop();
+        Action::StopAnswer
+    }
+
+    /// The model after the present one; after the last one any.
+    fn next_model(&self) -> Option<String> {
+        let models = self.models["models"].as_array().into_iter().flatten();
+        let mut names = models
+            .filter(|model| model["available"] == true)
+            .filter_map(|model| model["name"].as_str().map(str::to_owned));
+        match &self.model {
+            None => names.next(),
+            Some(present) => names.skip_while(|name| name != present).nth(1),
+        }
+    }
+}
+
+/// Moves what is read from its end.
+fn scroll(from_end: &mut usize, code: KeyCode) {
+    *from_end = match code {
+        KeyCode::Up | KeyCode::Char('k') => *from_end + 1,
+        KeyCode::Down | KeyCode::Char('j') => from_end.saturating_sub(1),
+        KeyCode::PageUp => *from_end + PAGE,
+        KeyCode::PageDown => from_end.saturating_sub(PAGE),
+        KeyCode::Home | KeyCode::Char('g') => usize::MAX / 2,
+        KeyCode::End | KeyCode::Char('G') => 0,
+        _ => *from_end,
+    };
+}
+
+fn is_token_wanted(error: &CliError) -> bool {
+    matches!(error, CliError::Refused { status: 401, .. } | CliError::Token(_))
+}

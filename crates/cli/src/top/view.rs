@@ -1,0 +1,565 @@
+//! Draws `bizra top`. What a node or a model says is escaped here, and states are words, so that colours only help.
+
+use std::time::Duration;
+
+use bizra_terminal::printable;
+use jiff::Timestamp;
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Position, Rect};
+use ratatui::style::{Color, Modifier, Style};
+use ratatui::text::{Line, Span, Text};
+use ratatui::widgets::{Block, Clear, Row, Sparkline, Table};
+use serde_json::Value;
+
+use crate::top::app::{App, Dialog, View};
+use crate::top::chat::{AnswerEnd, wrapped};
+use crate::top::input::Input;
+use crate::top::tree::Actor;
+use crate::{federation, show};
+
+const HELP: &str = "\
+Everywhere
+  Tab, Shift-Tab      next view, view before
+  1 2 3 4 5           this view (while no text is typed)
+  F1 or ?             this help
+  F10, q or Ctrl-C    end
+
+Actors
+  Up Down k j         choose
+  Space Left Right    fold and unfold a group
+  Enter               details: messages, failures
+  / or F3             find by name; Esc shows all again
+  s or F6             sort
+  F9 or Ctrl-K        make it fail, after a question
+
+Chat
+  Enter               ask
+  Esc or Ctrl-C       stop the answer
+  Ctrl-O   Ctrl-N     next model, new conversation
+  PgUp PgDn           read back";
+
+/// Colours of the terminal's own palette, which its owner has chosen.
+#[derive(Clone, Copy)]
+enum Tone {
+    Good,
+    Warn,
+    Bad,
+    Quiet,
+}
+
+fn style(app: &App, tone: Tone) -> Style {
+    let colour = match tone {
+        Tone::Good => Color::Green,
+        Tone::Warn => Color::Yellow,
+        Tone::Bad => Color::Red,
+        Tone::Quiet => Color::DarkGray,
+    };
+    match (app.is_coloured, tone) {
+        (true, _) => Style::new().fg(colour),
+        (false, Tone::Bad) => Style::new().add_modifier(Modifier::BOLD),
+        (false, _) => Style::new(),
+    }
+}
+
+const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
+const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
+
+pub(super) fn draw(frame: &mut Frame<'_>, app: &mut App) {
+    let gone = app.gone.as_ref().map(|reason| format!("No answer, trying again: {reason}"));
+    let width = usize::from(frame.area().width);
+    let gone = gone.map(|text| wrapped(&text, width)).unwrap_or_default();
+    let gone_height = u16::try_from(gone.len()).unwrap_or(u16::MAX).min(4);
+    let [head, tabs, banner, body, foot] = Layout::vertical([
+        Constraint::Length(1),
+        Constraint::Length(1),
+        Constraint::Length(gone_height),
+        Constraint::Min(0),
+        Constraint::Length(1),
+    ])
+    .areas(frame.area());
+    draw_head(frame, head, app);
+    let tabs_line = View::ALL.iter().enumerate().flat_map(|(at, (view, name))| {
+        let style = if *view == app.view { BOLD.patch(REVERSED) } else { Style::new() };
+        [Span::styled(format!(" {} {name} ", at + 1), style), Span::raw(" ")]
+    });
+    frame.render_widget(Line::from_iter(tabs_line), tabs);
+    let gone = Text::from_iter(gone).style(style(app, Tone::Bad));
+    frame.render_widget(gone, banner);
+    match app.view {
+        View::Node => draw_node(frame, body, app),
+        View::Actors => draw_actors(frame, body, app),
+        View::Chat => draw_chat(frame, body, app),
+        View::Machines => draw_machines(frame, body, app),
+        View::Log => draw_log(frame, body, app),
+    }
+    draw_foot(frame, foot, app);
+    draw_dialog(frame, app);
+}
+
+fn draw_head(frame: &mut Frame<'_>, area: Rect, app: &App) {
+    let status = match (&app.gone, app.health["status"].as_str()) {
+        (Some(_), _) => "no answer".to_owned(),
+        (None, Some(status)) => printable::line(status),
+        (None, None) => "looking for the node".to_owned(),
+    };
+    let uptime = app.health["uptime_seconds"].as_f64().filter(|_| app.gone.is_none());
+    let uptime = uptime.map(|it| format!(", up {}", show::seconds(it))).unwrap_or_default();
+    let left = format!(" bizra {}  {status}{uptime}", show::plain(&app.health["version"]));
+    let right = format!("{} ", printable::line(&app.url));
+    let between = usize::from(area.width).saturating_sub(left.len() + right.len()).max(1);
+    let line = format!("{left}{}{right}", " ".repeat(between));
+    frame.render_widget(Line::styled(line, REVERSED), area);
+}
+
+/// What the keys do here, or what became of the last command.
+fn draw_foot(frame: &mut Frame<'_>, area: Rect, app: &App) {
+    if !app.notice.is_empty() {
+        return frame.render_widget(Line::styled(printable::line(&app.notice), BOLD), area);
+    }
+    if let (View::Actors, Some(search)) = (app.view, &app.search) {
+        return draw_input(frame, area, "Find: ", search, false);
+    }
+    let keys: &[(&str, &str)] = match app.view {
+        View::Node | View::Machines => &[("Tab", "next view"), ("?", "help"), ("q", "end")],
+        View::Actors => &[
+            ("Enter", "details"),
+            ("Space", "fold"),
+            ("/", "find"),
+            ("s", "sort"),
+            ("F9", "fail"),
+            ("?", "help"),
+            ("q", "end"),
+        ],
+        View::Chat if app.chat.is_running() => &[("Esc", "stop"), ("PgUp", "read back")],
+        View::Chat => &[
+            ("Enter", "ask"),
+            ("^O", "model"),
+            ("^N", "new"),
+            ("PgUp", "read back"),
+            ("Tab", "next view"),
+            ("F1", "help"),
+        ],
+        View::Log => &[("PgUp", "read back"), ("End", "latest"), ("?", "help"), ("q", "end")],
+    };
+    let spans = keys.iter().flat_map(|(key, does)| {
+        [Span::styled(format!(" {key} "), REVERSED), Span::raw(format!(" {does}  "))]
+    });
+    frame.render_widget(Line::from_iter(spans), area);
+}
+
+fn draw_node(frame: &mut Frame<'_>, area: Rect, app: &App) {
+    let health = &app.health;
+    let tone = match health["status"].as_str() {
+        Some("healthy") => Tone::Good,
+        Some("degraded") => Tone::Warn,
+        Some(_) => Tone::Bad,
+        None => Tone::Quiet,
+    };
+    // The verdict, then a line for each reason.
+    let reasons = show::health(health);
+    let mut lines = Vec::new();
+    for (at, reason) in reasons.lines().enumerate() {
+        let (name, style) = if at == 0 { ("Health", style(app, tone)) } else { ("", Style::new()) };
+        let reason = Span::styled(reason.trim().to_owned(), style);
+        lines.push(Line::from(vec![Span::raw(format!("{name:<10}")), reason]));
+    }
+    let (served, failed) = (&health["requests_served"], &health["requests_failed"]);
+    lines.push(Line::raw(format!(
+        "Requests  {} answered, {:.1} a second",
+        show::plain(served),
+        app.request_rate
+    )));
+    let failed_style = if failed.as_u64() > Some(0) { style(app, Tone::Bad) } else { Style::new() };
+    let failed = Span::styled(format!("{} failed", show::plain(failed)), failed_style);
+    lines.push(Line::from(vec![Span::raw(" ".repeat(10)), failed]));
+    let time = match app.times.front() {
+        Some(Some(time)) => format!("{:.1} ms", milliseconds(*time)),
+        _ => String::new(),
+    };
+    lines.push(Line::raw(format!("Latency   {time}")));
+    let height = u16::try_from(lines.len()).unwrap_or(u16::MAX);
+    let [facts, _, tables] =
+        Layout::vertical([Constraint::Length(height), Constraint::Length(1), Constraint::Min(0)])
+            .areas(area);
+    frame.render_widget(Text::from(lines), facts);
+    // Beside the latency: the times before, of which the highest fills the line.
+    let bars = Rect { x: 22, y: facts.bottom().saturating_sub(1), width: area.width, height: 1 };
+    let times = app.times.iter().map(|time| time.map(|it| it.as_micros().max(1) as u64));
+    let spark = Sparkline::default().data(times).absent_value_symbol("x");
+    frame.render_widget(spark.absent_value_style(style(app, Tone::Bad)), bars.intersection(area));
+    let mut rows = vec![["MODEL", "RUNS ON", "STATE", "NOTE"].map(str::to_owned).to_vec()];
+    for model in app.models["models"].as_array().into_iter().flatten() {
+        let state = match (&model["loaded"], &model["available"]) {
+            (Value::Bool(true), _) => "in memory",
+            (_, Value::Bool(true)) => "ready",
+            _ => "not available",
+        };
+        let text = |key: &str| show::plain(&model[key]);
+        rows.push(vec![text("name"), text("backend"), state.to_owned(), text("note")]);
+    }
+    let header = ["BACKEND", "RUNNING", "WAITING", "FIRST TOKEN MS", "OF 95 %", "LAST ERROR"];
+    let keys = ["name", "in_flight", "queued", "ttft_ms_p50", "ttft_ms_p95", "last_error"];
+    let backends = show::rows(&app.backends["backends"], &header, &keys);
+    let text = format!("{}\n{backends}", show::table(&rows));
+    frame.render_widget(with_heads(&text), tables);
+}
+
+/// Tables as text, with the lines of their headers in bold: those after nothing.
+fn with_heads(text: &str) -> Text<'static> {
+    let mut is_head = true;
+    let lines = text.lines().map(|line| {
+        let style = if is_head { BOLD } else { Style::new() };
+        is_head = line.is_empty();
+        Line::styled(line.to_owned(), style)
+    });
+    lines.collect()
+}
+
+fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut App) {
+    let rows = app.tree.rows();
+    let at = rows.iter().position(|row| row.actor.name == app.selected).unwrap_or_default();
+    let details = rows.get(at).filter(|_| app.has_details).map(|row| details(row.actor));
+    let details = details.unwrap_or_default();
+    let height = u16::try_from(details.lines.len()).unwrap_or(u16::MAX).min(area.height / 2);
+    let [list, below] =
+        Layout::vertical([Constraint::Min(0), Constraint::Length(height)]).areas(area);
+    let shown = rows.iter().map(|row| {
+        let Actor { state, restarts, queue_depth, queue_depth_max, .. } = row.actor;
+        let tone = match state.as_str() {
+            "running" => Tone::Good,
+            "failed" | "stopped" => Tone::Bad,
+            _ => Tone::Warn,
+        };
+        let sign = match (row.actor.children.is_empty(), row.is_folded) {
+            (true, _) => " ",
+            (false, true) => "+",
+            (false, false) => "-",
+        };
+        let mark = if row.actor.critical { " *" } else { "" };
+        let name = printable::line(&row.actor.name);
+        Row::new([
+            Line::raw(format!("{}{sign} {name}{mark}", "  ".repeat(row.depth))),
+            Line::styled(printable::line(state), style(app, tone)),
+            Line::raw(row.actor.uptime_seconds.map(show::seconds).unwrap_or_default()),
+            Line::raw(restarts.to_string()).right_aligned(),
+            Line::raw(format!("{queue_depth}/{queue_depth_max}")).right_aligned(),
+            Line::raw(format!("{:.1}", app.tree.rate(row.actor))).right_aligned(),
+        ])
+    });
+    let heads = ["  ACTOR", "STATE", "UP", "RESTARTS", "QUEUE", "MESSAGES/S"];
+    let heads = heads.iter().enumerate().map(|(at, name)| {
+        let line = Line::raw(*name);
+        if at < 3 { line } else { line.right_aligned() }
+    });
+    let widths = [
+        Constraint::Min(22),
+        Constraint::Length(10),
+        Constraint::Length(6),
+        Constraint::Length(8),
+        Constraint::Length(10),
+        Constraint::Length(10),
+    ];
+    let table = Table::new(shown, widths).header(Row::new(heads).style(BOLD));
+    let mut state = std::mem::take(&mut app.table);
+    state.select(Some(at));
+    frame.render_stateful_widget(table.row_highlight_style(REVERSED), list, &mut state);
+    frame.render_widget(details, below);
+    let remark = match (app.tree.search.as_str(), app.tree.order.name()) {
+        ("", "start") => String::new(),
+        ("", order) => format!(" by {order} "),
+        (search, _) => format!(" with {:?} ", printable::line(search)),
+    };
+    // At the end of the head, where there is no column.
+    let remark = Line::from(Span::styled(remark, REVERSED)).right_aligned();
+    let [_, corner] = Layout::horizontal([Constraint::Length(10), Constraint::Length(20)])
+        .areas(Rect { height: list.height.min(1), ..list });
+    frame.render_widget(remark, corner);
+    app.table = state;
+}
+
+/// What an actor does and how it failed.
+fn details(actor: &Actor) -> Text<'static> {
+    let now = actor.handling.as_deref().map_or("nothing".to_owned(), printable::line);
+    let name = printable::line(&actor.name);
+    let title = format!("{name}: started {} times, handles {now} now", actor.incarnation);
+    let mut lines = vec![Line::raw(""), Line::styled(title, BOLD)];
+    lines.extend(actor.pid.map(|pid| Line::raw(format!("  process {pid}"))));
+    for (caller, calls) in &actor.callers {
+        lines.push(Line::raw(format!("  {} waits for it ({calls})", printable::line(caller))));
+    }
+    for failure in &actor.failures {
+        let at = clock(failure.at_ms);
+        let reason = printable::line(&format!("{}: {}", failure.class, failure.reason));
+        lines.push(Line::raw(format!("  {at} UTC  {reason}")));
+    }
+    if actor.failures.is_empty() {
+        lines.push(Line::raw("  it has not failed"));
+    }
+    let mut rows = vec![["  MESSAGE", "HANDLED", "MS EACH"].map(str::to_owned).to_vec()];
+    for kind in &actor.handled {
+        #[expect(clippy::cast_precision_loss, reason = "a mean is rounded anyway")]
+        let each = kind.seconds * 1000.0 / kind.count.max(1) as f64;
+        rows.push(vec![format!("  {}", kind.kind), kind.count.to_string(), format!("{each:.3}")]);
+    }
+    if rows.len() > 1 {
+        lines.extend(with_heads(&show::table(&rows)).lines);
+    }
+    Text::from(lines)
+}
+
+fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut App) {
+    let [past, model, input] =
+        Layout::vertical([Constraint::Min(0), Constraint::Length(1), Constraint::Length(1)])
+            .areas(area);
+    let width = usize::from(past.width);
+    let mut lines: Vec<Line<'_>> = Vec::new();
+    for message in &app.chat.messages {
+        if message.is_question {
+            let text = wrapped(&format!("> {}", message.text), width);
+            lines.extend(text.into_iter().map(|line| Line::styled(line, BOLD)));
+            continue;
+        }
+        if !message.text.is_empty() {
+            lines.extend(wrapped(&message.text, width).into_iter().map(Line::raw));
+        }
+        let (said, tone) = match &message.end {
+            AnswerEnd::None if message.text.is_empty() => ("thinking", Tone::Quiet),
+            AnswerEnd::None => ("", Tone::Quiet),
+            AnswerEnd::Proven(said, true) => (said.as_str(), Tone::Good),
+            AnswerEnd::Proven(said, false) => (said.as_str(), Tone::Bad),
+            AnswerEnd::Stopped => ("stopped; what is not whole has no proof", Tone::Warn),
+            AnswerEnd::Failed(reason) => (reason.as_str(), Tone::Bad),
+        };
+        let said = wrapped(said, width).into_iter();
+        lines.extend(said.map(|line| Line::styled(line, style(app, tone))));
+        lines.push(Line::raw(""));
+    }
+    if lines.is_empty() {
+        lines.push(Line::raw("Models answer on your own machine, and each answer is signed."));
+    }
+    let end = rest(lines, usize::from(past.height), &mut app.chat_scroll);
+    frame.render_widget(end, past);
+    let chosen = app.model.as_deref().unwrap_or("any model");
+    let line = format!("{} (^O)", printable::line(chosen));
+    frame.render_widget(Line::styled(line, style(app, Tone::Quiet)), model);
+    draw_input(frame, input, "> ", &app.draft, false);
+}
+
+/// The lines to show of those that are read from their end.
+fn rest<'a>(mut lines: Vec<Line<'a>>, height: usize, from_end: &mut usize) -> Text<'a> {
+    *from_end = (*from_end).min(lines.len().saturating_sub(height));
+    lines.truncate(lines.len() - *from_end);
+    lines.drain(..lines.len().saturating_sub(height));
+    Text::from(lines)
+}
+
+fn draw_machines(frame: &mut Frame<'_>, area: Rect, app: &App) {
+    let is_alone = app.machines["peers"].as_array().is_none_or(Vec::is_empty);
+    let text = match is_alone {
+        true => Text::raw("This node is alone. `bizra invite` lets another machine join."),
+        false => with_heads(&federation::show_peers(&app.machines)),
+    };
+    frame.render_widget(text, area);
+}
+
+fn draw_log(frame: &mut Frame<'_>, area: Rect, app: &mut App) {
+    if app.events.is_empty() {
+        return frame.render_widget("Nothing has happened since this was opened.", area);
+    }
+    let lines = app.events.iter().rev().map(|event| {
+        let tone = match event["data"]["what"].as_str() {
+            Some("failed" | "refused" | "lost" | "bad_answer") => Tone::Bad,
+            _ => return Line::raw(happened(event)),
+        };
+        Line::styled(happened(event), style(app, tone))
+    });
+    let lines = lines.collect();
+    frame.render_widget(rest(lines, usize::from(area.height), &mut app.log_scroll), area);
+}
+
+/// An event in a line: when, about what, what, and the rest of it.
+fn happened(event: &Value) -> String {
+    let data = event["data"].as_object();
+    let rest = data.into_iter().flatten().filter(|(key, value)| *key != "what" && !value.is_null());
+    let rest: Vec<_> = rest
+        .map(|(key, value)| match key.as_str() {
+            "name" | "reason" | "id" => show::plain(value),
+            key => format!("{} {}", printable::line(&key.replace('_', " ")), show::plain(value)),
+        })
+        .collect();
+    let at = clock(event["at"].as_i64().unwrap_or_default());
+    let (topic, what) = (show::plain(&event["topic"]), show::plain(&event["data"]["what"]));
+    format!("{at} {topic:<10} {}: {}", what.replace('_', " "), rest.join(", "))
+}
+
+fn draw_dialog(frame: &mut Frame<'_>, app: &App) {
+    let Some(dialog) = &app.dialog else { return };
+    let (title, text) = match dialog {
+        Dialog::Help => (" Keys ", HELP.to_owned()),
+        Dialog::Fail(actor) => {
+            let actor = printable::line(actor);
+            let who = if actor.contains(':') { "the next request" } else { "its supervisor" };
+            (
+                " Make it fail? ",
+                format!(
+                    "{actor} fails, and {who} starts it again.\n\ny: do it    any other key: leave it"
+                ),
+            )
+        }
+        Dialog::Token { reason, .. } => {
+            let how = "On its machine `bizra token` prints it. Esc: go on without it.";
+            (" The node asks for its token ", format!("{}\n{how}\n\n", printable::line(reason)))
+        }
+    };
+    let area = frame.area();
+    let width = area.width.min(64);
+    let lines = wrapped(&text, usize::from(width.saturating_sub(4)));
+    let height = u16::try_from(lines.len() + 2).unwrap_or(u16::MAX).min(area.height);
+    let place = Rect { x: (area.width - width) / 2, y: (area.height - height) / 2, width, height };
+    let block = Block::bordered().title(Span::styled(title, BOLD));
+    let inner = block.inner(place);
+    frame.render_widget(Clear, place);
+    frame.render_widget(block, place);
+    let inner = Rect { x: inner.x + 1, width: inner.width.saturating_sub(2), ..inner };
+    frame.render_widget(Text::from_iter(lines), inner);
+    if let Dialog::Token { input, .. } = dialog {
+        let last = Rect { y: inner.bottom().saturating_sub(1), height: 1, ..inner };
+        draw_input(frame, last, "Token: ", input, true);
+    }
+}
+
+/// A line that is being typed, with the cursor in it.
+fn draw_input(frame: &mut Frame<'_>, area: Rect, label: &str, input: &Input, is_secret: bool) {
+    let room = usize::from(area.width).saturating_sub(label.len());
+    let (mut shown, column) = input.shown(room);
+    if is_secret {
+        shown = "*".repeat(shown.chars().count());
+    }
+    frame.render_widget(Line::raw(format!("{label}{shown}")), area);
+    let column = u16::try_from(label.len() + column).unwrap_or(u16::MAX);
+    let x = area.x.saturating_add(column).min(area.right().saturating_sub(1));
+    frame.set_cursor_position(Position { x, y: area.y });
+}
+
+/// The time of day in UTC.
+fn clock(at_ms: i64) -> String {
+    let at = Timestamp::from_millisecond(at_ms).unwrap_or_default();
+    at.strftime("%H:%M:%S").to_string()
+}
+
+fn milliseconds(time: Duration) -> f64 {
+    time.as_secs_f64() * 1000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use bizra_terminal::error::CliError;
+    use ratatui::Terminal;
+    use ratatui::backend::TestBackend;
+    use ratatui::crossterm::event::{Event, KeyCode, KeyModifiers};
+    use serde_json::json;
+
+    use super::*;
+    use crate::top::feed::{News, Subject};
+
+    /// A model that would like to clear the screen.
+    const MODEL: &str = "smol\u{1b}[2J\u{202e}";
+
+    fn app() -> App {
+        let mut app = App::new(false);
+        let actor = |name: &str, state: &str, children: Value| {
+            json!({
+                "name": name, "state": state, "incarnation": 2, "uptime_seconds": 90.0, "restarts": 1,
+                "queue_depth": 3, "queue_depth_max": 256, "critical": name == "identity",
+                "handled": [{ "kind": "Sign", "count": 4, "seconds": 0.002 }],
+                "failures": [{ "class": "panic", "reason": "a\nb", "at_ms": 1_767_225_600_123_i64 }],
+                "children": children,
+            })
+        };
+        let below = json!([actor("edge", "restarting", json!([]))]);
+        let actors =
+            [actor("identity", "running", json!([])), actor("inference", "running", below)];
+        let health = json!({
+            "status": "degraded", "version": "0.1.0", "uptime_seconds": 90.0, "requests_served": 1234,
+            "requests_failed": 2, "inference_ready": true, "reason": "the disk is nearly full",
+            "actors": { "edge": "restarting", "identity": "running" },
+        });
+        let model = json!({ "name": MODEL, "backend": "edge", "available": true, "loaded": true });
+        let backend = json!({ "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5 });
+        let machine =
+            json!({ "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL] });
+        let event = json!({ "topic": "actors", "at": 1_767_225_600_123_i64,
+            "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });
+        app.take(News::Found("http://127.0.0.1:3001".to_owned()));
+        app.take(News::Event(event));
+        for (subject, answer) in [
+            (Subject::Health, health),
+            (Subject::Actors, json!({ "actors": actors })),
+            (Subject::Models, json!({ "models": [model] })),
+            (Subject::Backends, json!({ "backends": [backend] })),
+            (Subject::Machines, json!({ "peers": [machine] })),
+        ] {
+            app.take(News::Seen(subject, answer, Duration::from_micros(2100)));
+        }
+        app.chat.ask(format!("What is {MODEL}?"), "auto");
+        app
+    }
+
+    fn press(app: &mut App, code: KeyCode) {
+        app.handle(Event::Key(ratatui::crossterm::event::KeyEvent::new(code, KeyModifiers::NONE)));
+    }
+
+    fn screen(app: &mut App, width: u16, height: u16) -> String {
+        let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
+        terminal.draw(|frame| draw(frame, app)).unwrap();
+        let cells = terminal.backend().buffer().content();
+        let rows = cells.chunks(usize::from(width)).map(|row| {
+            let row: String = row.iter().map(|cell| cell.symbol()).collect();
+            format!("{}\n", row.trim_end())
+        });
+        rows.collect()
+    }
+
+    /// Compares with the committed screens, or writes them with `BIZRA_RENEW_SCREENS=1`.
+    #[test]
+    fn every_view_fits_a_small_terminal_and_uses_a_large_one() {
+        for (width, height) in [(80, 24), (120, 30)] {
+            let mut shown = String::new();
+            let mut app = app();
+            for (view, name) in View::ALL {
+                app.view = view;
+                app.has_details = true;
+                let screen = screen(&mut app, width, height);
+                shown.push_str(&format!("==== {name}\n{screen}"));
+            }
+            app.view = View::Actors;
+            press(&mut app, KeyCode::F(9));
+            shown.push_str(&format!("==== Question\n{}", screen(&mut app, width, height)));
+            press(&mut app, KeyCode::Esc);
+            press(&mut app, KeyCode::F(1));
+            shown.push_str(&format!("==== Help\n{}", screen(&mut app, width, height)));
+            assert!(shown.chars().all(|c| c == '\n' || !c.is_control()), "{shown}");
+            let name = format!("tests/golden/top-{width}x{height}.txt");
+            let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+            if std::env::var_os("BIZRA_RENEW_SCREENS").is_some() {
+                std::fs::write(&path, &shown).unwrap();
+            }
+            assert_eq!(shown, std::fs::read_to_string(path).unwrap());
+        }
+    }
+
+    #[test]
+    fn no_terminal_is_too_small() {
+        let mut app = app();
+        app.take(News::Gone(CliError::Usage("gone".to_owned())));
+        for (width, height) in [(1, 1), (3, 2), (10, 5), (500, 3), (2, 200)] {
+            for (view, _) in View::ALL {
+                app.view = view;
+                screen(&mut app, width, height);
+                press(&mut app, KeyCode::F(1));
+                screen(&mut app, width, height);
+                press(&mut app, KeyCode::Esc);
+            }
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! Stream events and errors that all backends share: model servers, llama.cpp and the built-in engine.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::inference::FinishReason;
+use crate::inference::logprobs::TokenLogprobs;
+use crate::inference::tools::ToolCall;
+
+/// Why the server gave no answer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ServerError {
+    /// No connection, or it broke before the answer began.
+    #[error("cannot be reached: {0}")]
+    Unreachable(String),
+    /// It turns work away for now: status 429, 502, 503 or 504.
+    #[error("turns work away with status {status}")]
+    TurnedAway {
+        /// The status.
+        status: u16,
+        /// How long it asks to be left alone, if it says so in seconds.
+        retry_after: Option<Duration>,
+    },
+    /// It does not have the model.
+    #[error("has no model {0}")]
+    UnknownModel(String),
+    /// It was silent for too long before its answer began.
+    #[error("was silent for {} s", .0.as_secs())]
+    Silent(Duration),
+    /// It fell silent for too long in the middle of its answer.
+    #[error("fell silent for {} s", .0.as_secs())]
+    Stalled(Duration),
+    /// The prompt has more tokens than the model reads.
+    #[error("has room for {context} tokens, and the prompt has {tokens}")]
+    TooLong {
+        /// Tokens of the prompt, with those asked for where the server counts them too.
+        tokens: usize,
+        /// Tokens of the context.
+        context: usize,
+    },
+    /// It says that the request is at fault.
+    #[error("answered: {reason}")]
+    Rejected {
+        /// The status, of 4xx.
+        status: u16,
+        /// What it said.
+        reason: String,
+    },
+    /// It refused or failed, and said why.
+    #[error("answered: {0}")]
+    Refused(String),
+    /// Its answer broke off in the middle: the connection ended, and maybe the server with it.
+    #[error("broke off in the middle of its answer: {0}")]
+    BrokenOff(String),
+    /// Its answer cannot be read.
+    #[error("sent what cannot be read: {0}")]
+    Unreadable(String),
+}
+
+/// A part of an answer.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum AnswerPart {
+    /// The tokens of the prompt, before anything else and as often as the server counts them.
+    Prompt(usize),
+    /// What the model thinks before it answers, not empty.
+    Thought(String),
+    /// Text, not empty.
+    Text(String),
+    /// The end.
+    End(AnswerEnd),
+}
+
+/// The end of an answer, with the server's own numbers.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AnswerEnd {
+    /// Tokens of the prompt, if reported.
+    pub prompt_tokens: Option<usize>,
+    /// Those of them that the server remembered, if reported.
+    pub cached_tokens: Option<usize>,
+    /// Tokens generated, if reported.
+    pub completion_tokens: Option<usize>,
+    /// Why it ended.
+    pub finish_reason: FinishReason,
+    /// The tools that the model calls. An id may be empty.
+    pub calls: Vec<ToolCall>,
+    /// How likely the tokens of the text were, if that was asked for.
+    pub logprobs: Vec<TokenLogprobs>,
+    /// The stop string that ended it, if one did and that is reported.
+    pub stop_sequence: Option<String>,
+}
+
+impl AnswerEnd {
+    /// One of which nothing but the reason is known.
+    pub fn new(finish_reason: FinishReason) -> Self {
+        Self {
+            prompt_tokens: None,
+            cached_tokens: None,
+            completion_tokens: None,
+            finish_reason,
+            calls: Vec::new(),
+            logprobs: Vec::new(),
+            stop_sequence: None,
+        }
+    }
+
+    /// The same with the calls that the model made. Of an answer that was cut off the last one may have no
+    /// end: what is no JSON is left out.
+    #[must_use]
+    pub fn calling(mut self, mut calls: Vec<ToolCall>) -> Self {
+        if self.finish_reason == FinishReason::Length {
+            calls.retain(|call| serde_json::from_str::<Value>(&call.arguments).is_ok());
+        } else if !calls.is_empty() {
+            // Some servers say `stop`.
+            self.finish_reason = FinishReason::ToolCalls;
+        }
+        self.calls = calls;
+        self
+    }
+}

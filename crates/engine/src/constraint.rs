@@ -1,0 +1,184 @@
+//! Holds an answer of the built-in engine to its form: before each choice, the tokens that would depart from
+//! it are ruled out.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bizra_domain::inference::tools::AnswerFormat;
+use llguidance::api::TopLevelGrammar;
+use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
+use llguidance::{Matcher, ParserFactory};
+use serde_json::{Value, json};
+
+use crate::vocabulary::Vocabulary;
+
+/// A vocabulary in the order in which forms are checked. It takes a moment to make and serves every request.
+pub(super) struct FormIndex(ParserFactory);
+
+impl fmt::Debug for FormIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FormIndex").finish_non_exhaustive()
+    }
+}
+
+impl FormIndex {
+    /// Of a vocabulary.
+    ///
+    /// # Errors
+    /// If it has no token that ends an answer.
+    pub(super) fn new(vocabulary: &Vocabulary) -> Result<Self, String> {
+        let end = vocabulary.end().ok_or("its vocabulary has no end of text")?;
+        let size = u32::try_from(vocabulary.size()).map_err(|error| error.to_string())?;
+        let word = |token: u32| match vocabulary.bytes(token) {
+            // A mark that no text has, so that no form asks for a control token.
+            [] => [&[TokTrie::SPECIAL_TOKEN_MARKER], format!("<{token}>").as_bytes()].concat(),
+            bytes => bytes.to_vec(),
+        };
+        let words: Vec<Vec<u8>> = (0..size).map(word).collect();
+        let words = TokTrie::from(&TokRxInfo::new(size, end), &words);
+        let tokens: TokEnv = Arc::new(ApproximateTokEnv::new(words));
+        let mut factory = ParserFactory::new_simple(&tokens).map_err(|error| error.to_string())?;
+        factory.quiet();
+        Ok(Self(factory))
+    }
+
+    /// What holds one answer to `format`.
+    ///
+    /// # Errors
+    /// If the schema says something that cannot be enforced, and for grammars.
+    pub(super) fn constrain(&self, format: &AnswerFormat) -> Result<Constraint, String> {
+        let mut schema = match format {
+            AnswerFormat::JsonObject => json!({ "type": "object" }),
+            AnswerFormat::JsonSchema(schema) => schema.clone(),
+            AnswerFormat::Grammar(_) => return Err("grammars are llama.cpp's".to_owned()),
+        };
+        if let Value::Object(schema) = &mut schema {
+            // Small models fill lines with spaces where they may.
+            schema.insert("x-guidance".to_owned(), json!({ "whitespace_flexible": false }));
+        }
+        let parser = self.0.create_parser(TopLevelGrammar::from_json_schema(schema));
+        Ok(Constraint(Matcher::new(Ok(parser.map_err(|error| format!("{error:#}"))?))))
+    }
+}
+
+/// How far one answer has come in its form.
+pub(super) struct Constraint(Matcher);
+
+impl Constraint {
+    /// Rules out every token that cannot come next.
+    ///
+    /// # Errors
+    /// If the form became too large to follow.
+    pub(super) fn rule_out(&mut self, logits: &mut [f32]) -> Result<(), String> {
+        let allowed = self.0.compute_mask_or_eos().map_err(|error| error.to_string())?;
+        for (token, logit) in logits.iter_mut().enumerate() {
+            if token >= allowed.len() || !allowed.get(token) {
+                *logit = f32::NEG_INFINITY;
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes the token that was chosen.
+    ///
+    /// # Errors
+    /// If it was ruled out.
+    pub(super) fn push(&mut self, token: u32) -> Result<(), String> {
+        self.0.consume_token(token).map_err(|error| error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::gguf::Value as Entry;
+    use crate::metadata::Metadata;
+
+    /// The end of text, the 256 bytes, and a few longer words.
+    fn index() -> (FormIndex, Vocabulary) {
+        let bytes = (0..256).map(|byte| format!("<0x{byte:02X}>"));
+        let words = ["\",\"", "{\"", "\":", "}}", "true", "nul", "12"];
+        let texts = std::iter::once("</s>".to_owned()).chain(bytes);
+        let texts: Vec<String> = texts.chain(words.map(str::to_owned)).collect();
+        let types = [3].into_iter().chain([6; 256]).chain([1; 7]).collect();
+        let entries = [
+            ("tokenizer.ggml.model", Entry::Text("llama".into())),
+            ("tokenizer.ggml.scores", Entry::Floats(vec![0.0; texts.len()])),
+            ("tokenizer.ggml.tokens", Entry::Texts(texts)),
+            ("tokenizer.ggml.token_type", Entry::Integers(types)),
+            ("tokenizer.ggml.eos_token_id", Entry::Integer(0)),
+        ];
+        let entries: BTreeMap<String, Entry> =
+            entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+        let vocabulary = Vocabulary::from_metadata(Metadata(&entries)).unwrap();
+        (FormIndex::new(&vocabulary).unwrap(), vocabulary)
+    }
+
+    fn schemas() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![
+            Just(json!({ "type": "boolean" })),
+            Just(json!({ "type": "null" })),
+            (-50..50, 0..50)
+                .prop_map(|(least, more)| json!({ "type": "integer", "minimum": least, "maximum": least + more })),
+            (0..3, 0..4).prop_map(
+                |(least, more)| json!({ "type": "string", "minLength": least, "maxLength": least + more })
+            ),
+            vec(prop_oneof![any::<i16>().prop_map(Value::from), "[a-z\"\\\\\u{e9}]{0,4}".prop_map(Value::from)], 1..4)
+                .prop_map(|values| json!({ "enum": values })),
+            Just(json!({ "type": "string", "pattern": "^[A-Z]{2}-[0-9]+$", "maxLength": 9 })),
+        ];
+        leaf.prop_recursive(3, 12, 3, |inner| {
+            prop_oneof![
+                (vec(inner.clone(), 1..4), any::<u8>()).prop_map(|(members, required)| {
+                    let names = ["a", "b c", "\u{e9}\""];
+                    let needed = (0..members.len()).filter(|n| required & (1 << n) != 0);
+                    let needed: Vec<&str> = needed.map(|n| names[n]).collect();
+                    let members: serde_json::Map<String, Value> =
+                        names.map(str::to_owned).into_iter().zip(members).collect();
+                    json!({ "type": "object", "properties": members, "required": needed,
+                            "additionalProperties": false })
+                }),
+                (inner.clone(), 0..3, 0..3).prop_map(|(items, least, more)| {
+                    json!({ "type": "array", "items": items, "minItems": least, "maxItems": least + more })
+                }),
+                vec(inner, 1..3).prop_map(|choices| json!({ "anyOf": choices })),
+            ]
+        })
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn whatever_a_model_prefers_its_answer_keeps_to_the_schema(
+            schema in schemas(),
+            preferences in vec(any::<f32>().prop_filter("a number", |it| it.is_finite()), 264..=264),
+        ) {
+            let (index, vocabulary) = index();
+            let format = AnswerFormat::JsonSchema(schema.clone());
+            let mut constraint = index.constrain(&format).unwrap();
+            let mut text = Vec::new();
+            loop {
+                let turn = text.len() % 7;
+                let mut logits = preferences.clone();
+                logits.rotate_left(turn);
+                constraint.rule_out(&mut logits).unwrap();
+                let best = (0..logits.len()).max_by(|a, b| logits[*a].total_cmp(&logits[*b]));
+                let token = u32::try_from(best.unwrap()).unwrap();
+                if vocabulary.is_end(token) {
+                    break;
+                }
+                constraint.push(token).unwrap();
+                text.extend_from_slice(vocabulary.bytes(token));
+                prop_assert!(text.len() < 4096, "{schema}: {}", text.escape_ascii());
+            }
+            let text = String::from_utf8(text).unwrap();
+            prop_assert_eq!(format.check(&text), Ok(()), "{}: {}", schema, text);
+        }
+    }
+}

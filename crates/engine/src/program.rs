@@ -1,0 +1,343 @@
+//! The built-in engine as a program of its own. This program starts itself again as one: to look into model
+//! files, and to run a model. Whatever a file does there ends that process and nothing else.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::ops::ControlFlow;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::fit::ClaimedAnswer;
+use bizra_domain::inference::{BackendError, InferenceRequest};
+use bizra_os::program::find;
+use jiff::Timestamp;
+use rustix::process::{Resource, Rlimit, setrlimit};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
+
+use crate::check::check;
+use crate::demo::DEMO;
+use crate::generate::{GenerateLimits, generate};
+use crate::model::{EdgeModel, ModelSource};
+use crate::peek::{Peek, control_tokens_of, peek_file};
+use crate::{build_id, threads};
+
+/// The first argument of a program that is to be an engine.
+const ARGUMENT: &str = "built-in-engine";
+
+/// What it is to do: look into files, list the control tokens of one, or run a model.
+const INSPECT: &str = "inspect";
+const INSPECT_FOR_SERVER: &str = "inspect-for-llama-server";
+const CONTROL_TOKENS: &str = "control-tokens";
+const SERVE: &str = "serve";
+
+/// Memory for the look into a file, in bytes. The largest vocabularies take a tenth of it.
+const INSPECT_BYTES: u64 = 2 << 30;
+
+/// Seconds of computing for the look into files.
+const INSPECT_SECONDS: u64 = 60;
+
+/// The longest request, in bytes: more than a node takes from anybody.
+const REQUEST_BYTES_MAX: u64 = 64 << 20;
+
+/// The variable with the key that connections to an engine begin with: other users of the machine can make some, too.
+pub const KEY: &str = "BIZRA_ENGINE_KEY";
+
+/// What an engine says when its model is loaded.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Started {
+    /// Where it listens on loopback.
+    pub port: u16,
+    /// What it is, for proofs.
+    pub build: String,
+}
+
+/// What an engine is asked: to answer, or to check an answer.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct Asked<R, A> {
+    /// The prompt and its sampling parameters.
+    pub request: R,
+    /// Context and prefill limits.
+    pub limits: GenerateLimits,
+    /// The answer to check; `None` to generate one.
+    pub answer: Option<A>,
+    /// When, in milliseconds since 1970: some chat templates tell the date.
+    pub now_ms: i64,
+}
+
+/// How engines are started: a program, and the arguments before those of the engine.
+static PROGRAM: OnceLock<Vec<OsString>> = OnceLock::new();
+
+/// Runs an engine if the arguments of this program say so, and answers its exit code. Programs that hold a node
+/// call it before anything else; if there is nothing to run, they are the program that engines are started by.
+pub fn run_if_asked(args: impl IntoIterator<Item = OsString>) -> Option<u8> {
+    let mut args = args.into_iter().skip(1);
+    if args.next().as_deref() != Some(OsStr::new(ARGUMENT)) {
+        // By its process, since an update may put another program in its place.
+        let own = PathBuf::from(format!("/proc/{}/exe", std::process::id()));
+        let own = if own.exists() { Some(own) } else { std::env::current_exe().ok() };
+        start_by(own.into_iter().map(OsString::from).collect());
+        return None;
+    }
+    Some(match run(args) {
+        Ok(()) => 0,
+        Err(error) => {
+            let _ = writeln!(io::stderr(), "error: {error}");
+            1
+        }
+    })
+}
+
+/// Has engines be started by this program with these arguments before those of the engine, which it gives to
+/// [`run_if_asked`]. The first call counts.
+pub fn start_by(program: Vec<OsString>) {
+    if !program.is_empty() {
+        let _ = PROGRAM.set(program);
+    }
+}
+
+/// The command that starts an engine.
+fn command(task: &str) -> Result<Command, String> {
+    let known = PROGRAM.get().cloned().or_else(beside);
+    let known = known.ok_or("the built-in engine needs the program bizra-api in the PATH")?;
+    let mut command = Command::new(&known[0]);
+    command.arg0("bizra-api").args(&known[1..]).arg(ARGUMENT).arg(task);
+    command.envs(threads::variables());
+    // The allocator would set aside a gibibyte at once, which counts against the limit on memory.
+    command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
+    Ok(command)
+}
+
+/// For programs that hold a node and say nothing, such as tests: near them, or in the `PATH`.
+fn beside() -> Option<Vec<OsString>> {
+    let program = Path::new("bizra-api");
+    let own = std::env::current_exe().ok()?;
+    let near = own.ancestors().skip(1).take(2).map(|folder| folder.join(program));
+    let found = near.chain([program.to_owned()]).find_map(|path| find(&path))?;
+    Some(vec![found.into()])
+}
+
+/// The command that runs the model at `path`, otherwise the one inside the program, with so much memory.
+pub fn serve_command(path: Option<&Path>, memory_bytes: u64) -> Result<Command, String> {
+    let mut command = command(SERVE)?;
+    command.arg(memory_bytes.to_string()).args(path);
+    Ok(command)
+}
+
+/// Reads the headers of these files. With `has_server` those that only llama.cpp runs are no errors.
+///
+/// # Errors
+/// For each file why no engine could run it.
+#[must_use]
+pub fn inspect(paths: &[PathBuf], has_server: bool) -> Vec<Result<Peek, String>> {
+    let task = if has_server { INSPECT_FOR_SERVER } else { INSPECT };
+    each(paths, || command(task))
+}
+
+/// Has a program say something of each file, and starts it again after one that ends it.
+fn each<T: DeserializeOwned>(
+    paths: &[PathBuf],
+    command: impl Fn() -> Result<Command, String>,
+) -> Vec<Result<T, String>> {
+    let mut said = Vec::with_capacity(paths.len());
+    while let Some(left) = paths.get(said.len()..).filter(|left| !left.is_empty()) {
+        let output = command().and_then(|mut command| {
+            let output = command.args(left).stdin(Stdio::null()).output();
+            output.map_err(|error| format!("the built-in engine does not start: {error}"))
+        });
+        let output = match output {
+            Ok(output) => output,
+            Err(reason) => {
+                said.push(Err(reason));
+                continue;
+            }
+        };
+        let lines = output.stdout.split(|byte| *byte == b'\n');
+        said.extend(lines.map_while(|line| serde_json::from_slice(line).ok()).take(left.len()));
+        if said.len() < paths.len() {
+            let errors = String::from_utf8_lossy(&output.stderr);
+            let last = errors.lines().next_back().unwrap_or_default();
+            said.push(Err(format!(
+                "its header ended the engine that read it: {last} ({})",
+                output.status
+            )));
+        }
+    }
+    said
+}
+
+/// What the control tokens of a file look like as text.
+pub fn control_tokens(path: &Path) -> Result<Vec<String>, String> {
+    let said = each(&[path.to_owned()], || command(CONTROL_TOKENS)).into_iter().next();
+    said.unwrap_or_else(|| Ok(Vec::new()))
+}
+
+/// The engine's side of all this.
+fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
+    let task = args.next().unwrap_or_default();
+    // Nobody reads a dump of gigabytes.
+    limit(Resource::Core, 0)?;
+    if task == SERVE {
+        let memory_bytes = args.next().and_then(|text| text.to_str()?.parse().ok());
+        limit(Resource::Data, memory_bytes.unwrap_or(u64::MAX))?;
+        return serve(args.next().map(PathBuf::from));
+    }
+    limit(Resource::Data, INSPECT_BYTES)?;
+    limit(Resource::Cpu, INSPECT_SECONDS)?;
+    for path in args.map(PathBuf::from) {
+        if task == CONTROL_TOKENS {
+            write_line(io::stdout(), &control_tokens_of(&path).map_err(|error| error.to_string()))?;
+        } else {
+            let seen = peek_file(&path, task == INSPECT_FOR_SERVER);
+            write_line(io::stdout(), &seen.map_err(|problem| problem.to_string()))?;
+        }
+    }
+    Ok(())
+}
+
+fn limit(resource: Resource, most: u64) -> io::Result<()> {
+    let most = Some(most).filter(|most| *most != u64::MAX);
+    Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
+}
+
+fn write_line(mut to: impl Write, value: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    to.write_all(&line)
+}
+
+/// Loads a model, says where it listens, and answers requests until the node closes the standard input, which
+/// is a socket.
+fn serve(path: Option<PathBuf>) -> io::Result<()> {
+    let node = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let key = std::env::var(KEY).map_err(io::Error::other)?;
+    let model = match EdgeModel::load(&path.map_or(DEMO, ModelSource::Path)) {
+        Ok(model) => model,
+        Err(error) => return write_line(&node, &Err::<Started, _>(error.to_string())),
+    };
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let started = Started { port: listener.local_addr()?.port(), build: build_id::id().to_owned() };
+    write_line(&node, &Ok::<_, String>(started))?;
+    thread::Builder::new().spawn(move || {
+        for connection in listener.incoming().flatten() {
+            let (model, key) = (model.clone(), key.clone());
+            // If the node has left, nobody is to be told.
+            let answering = move || _ = answer(&model, &key, &connection);
+            let _ = thread::Builder::new().spawn(answering);
+        }
+    })?;
+    // Nothing comes but the end.
+    (&node).read(&mut [0]).map(|_| ())
+}
+
+/// Answers the request that comes over a connection, until the node closes it.
+fn answer(model: &EdgeModel, key: &str, connection: &TcpStream) -> io::Result<()> {
+    connection.set_nodelay(true)?;
+    let mut reader = BufReader::new(connection.try_clone()?);
+    let mut shown = vec![0; key.len()];
+    reader.read_exact(&mut shown)?;
+    if !bool::from(shown.ct_eq(key.as_bytes())) {
+        return Ok(());
+    }
+    let mut asked = Vec::new();
+    (&mut reader).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut asked)?;
+    let asked: Asked<InferenceRequest, ClaimedAnswer> = serde_json::from_slice(&asked)?;
+    let Asked { request, limits, answer, now_ms } = asked;
+    let model =
+        &model.clone().as_of(Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?);
+    // It lives, however long the prompt takes.
+    (&*connection).write_all(b"\n")?;
+    let is_left = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let _ = reader.read(&mut [0]);
+            is_left.store(true, Ordering::Relaxed);
+        });
+        let should_stop = || is_left.load(Ordering::Relaxed);
+        if let Some(answer) = answer {
+            let fit = calmly(|| check(model, &request, &answer, limits, &should_stop));
+            let told = write_line(connection, &fit);
+            let _ = connection.shutdown(Shutdown::Both);
+            return told;
+        }
+        let mut show = |text: &str| {
+            let part: Result<_, ServerError> = Ok(AnswerPart::Text(text.to_owned()));
+            match write_line(connection, &part) {
+                Ok(()) => ControlFlow::Continue(()),
+                Err(_) => ControlFlow::Break(()),
+            }
+        };
+        let work = || {
+            // What is wrong with the prompt is told when it is generated from.
+            if let Ok(tokens) = model.prompt_tokens(&request) {
+                let part: Result<_, ServerError> = Ok(AnswerPart::Prompt(tokens.len()));
+                let _ = write_line(connection, &part);
+            }
+            generate(model, &request, limits, &mut show, &should_stop)
+        };
+        let ended = calmly(work).map(|generated| {
+            AnswerPart::End(AnswerEnd {
+                prompt_tokens: Some(generated.prompt_tokens),
+                cached_tokens: None,
+                completion_tokens: Some(generated.completion_tokens),
+                finish_reason: generated.finish_reason,
+                calls: generated.calls,
+                logprobs: generated.logprobs,
+                stop_sequence: generated.stop_sequence,
+            })
+        });
+        let told = write_line(connection, &ended);
+        // The other thread reads until then.
+        let _ = connection.shutdown(Shutdown::Both);
+        told
+    })
+}
+
+/// Does work that may panic, and has errors in the words that the node has for every server.
+fn calmly<T>(work: impl FnOnce() -> Result<T, BackendError>) -> Result<T, ServerError> {
+    match catch_unwind(AssertUnwindSafe(work)) {
+        Ok(done) => done.map_err(|error| match error {
+            BackendError::TooLong { tokens, context } => ServerError::TooLong { tokens, context },
+            BackendError::Rejected { status, reason, .. } => {
+                ServerError::Rejected { status, reason }
+            }
+            BackendError::Failed { reason, .. } => ServerError::Refused(reason),
+            error => ServerError::Refused(error.to_string()),
+        }),
+        Err(_) => Err(ServerError::Refused("the engine panicked over it".to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_that_ends_the_engine_is_an_error_for_that_file_alone() {
+        let script =
+            r#"for file; do [ $file = bad ] && kill -9 $$; echo "{\"Ok\":\"$file\"}"; done"#;
+        let command = || {
+            let mut command = Command::new("sh");
+            command.args(["-c", script, "sh"]);
+            Ok(command)
+        };
+        let said: Vec<Result<String, String>> =
+            each(&["a", "bad", "bad", "b"].map(PathBuf::from), command);
+        assert_eq!((&said[0], &said[3]), (&Ok("a".to_owned()), &Ok("b".to_owned())));
+        for bad in &said[1..3] {
+            assert!(bad.as_ref().is_err_and(|reason| reason.contains("signal: 9")), "{bad:?}");
+        }
+        let absent = each::<String>(&["a".into()], || Ok(Command::new("/absent")));
+        assert!(absent[0].as_ref().is_err_and(|reason| reason.contains("does not start")));
+    }
+}

@@ -1,0 +1,209 @@
+//! A matrix that tokens' vectors are multiplied with, and which of two ways is the faster one.
+//!
+//! candle multiplies quantized matrices as they are, with kernels for several tokens at once for some
+//! formats and widths only. Without those each token costs as much as the first, and from a few dozen
+//! tokens on it is faster to spell the matrix out and to multiply that. For one token [`kernels`] multiply
+//! the formats that small models come in: candle has no fast way for some of them.
+
+use std::borrow::Cow;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bizra_kernels::rows::{self as kernels, Format, RoundedVector};
+use candle_core::quantized::{GgmlDType, QMatMul, QStorage, QTensor};
+use candle_core::{Device, Module, Tensor};
+
+use crate::threads::{share, threads};
+
+/// Tokens from which on the matrix is spelled out. As fast as the other way at 4, eight times at 31.
+const PLAIN_TOKENS_MIN: usize = 5;
+
+/// Numbers that are spelled out at a time: 16 MiB.
+const PLAIN_NUMBERS_MAX: usize = 4 << 20;
+
+/// Numbers for which it is worth to start threads: a tenth of a millisecond of work.
+const THREAD_NUMBERS_MIN: usize = 1 << 18;
+
+/// Parts that each thread gets of matrices: a thread that is kept waiting leaves some to the others.
+const PARTS_PER_THREAD: usize = 4;
+
+/// What candle's kernels for several tokens take together in width, and how many rows of the matrix.
+const PACKED: (usize, usize) = (256, 16);
+
+/// A matrix and what is added after it.
+#[derive(Debug)]
+pub(super) struct Projection {
+    weight: QMatMul,
+    /// The quantized matrix, if candle multiplies it token by token.
+    slow: Option<Arc<QTensor>>,
+    /// The quantized matrix, if there is a kernel that multiplies it with one token's vector.
+    kernel: Option<(Format, Arc<QTensor>)>,
+    bias: Option<Tensor>,
+}
+
+impl Projection {
+    pub(super) fn new(weight: Arc<QTensor>, bias: Option<Tensor>) -> candle_core::Result<Self> {
+        let slow = (!is_fast(&weight)?).then(|| Arc::clone(&weight));
+        let kernel = kernel(&weight).map(|format| (format, Arc::clone(&weight)));
+        Ok(Self { weight: QMatMul::from_arc(weight)?, slow, kernel, bias })
+    }
+
+    /// `x` of shape (tokens, from), multiplied: (tokens, to).
+    pub(super) fn forward(&self, x: &Tensor) -> candle_core::Result<Tensor> {
+        let y = match &self.slow {
+            Some(weight) if x.dim(0)? >= PLAIN_TOKENS_MIN => multiply_plain(weight, x)?,
+            _ => self.weight.forward(x)?,
+        };
+        match &self.bias {
+            Some(bias) => y.broadcast_add(bias),
+            None => Ok(y),
+        }
+    }
+}
+
+/// One token's vector, multiplied with each of `projections`, whose rows all threads share.
+pub(super) fn multiply_one<const N: usize>(
+    projections: [&Projection; N],
+    x: &[f32],
+) -> candle_core::Result<[Vec<f32>; N]> {
+    let rounded = RoundedVector::new(x);
+    let mut products = [const { Vec::new() }; N];
+    let mut parts = Vec::new();
+    for (projection, product) in projections.iter().zip(&mut products) {
+        let Some((format, weight)) = &projection.kernel else {
+            let x = Tensor::from_slice(x, (1, x.len()), &Device::Cpu)?;
+            *product = projection.forward(&x)?.flatten_all()?.to_vec1()?;
+            continue;
+        };
+        let rows = weight.shape().dims2()?.0;
+        *product = match &projection.bias {
+            Some(bias) => bias.to_vec1()?,
+            None => vec![0.0; rows],
+        };
+        let Cow::Borrowed(bytes) = weight.data()? else {
+            candle_core::bail!("the weights are not in this memory");
+        };
+        let step = rows.div_ceil(PARTS_PER_THREAD * threads()).max(1);
+        let bytes = bytes.chunks(step * (bytes.len() / rows.max(1)).max(1));
+        parts.extend(bytes.zip(product.chunks_mut(step)).map(|(rows, out)| (*format, rows, out)));
+    }
+    share(parts.into_iter(), |(format, rows, out)| kernels::multiply(format, rows, &rounded, out));
+    Ok(products)
+}
+
+/// The format of `weight`, if there is a kernel for it on this processor.
+fn kernel(weight: &QTensor) -> Option<Format> {
+    let format = match weight.dtype() {
+        GgmlDType::Q4_0 => Format::Q4_0,
+        GgmlDType::Q4_1 => Format::Q4_1,
+        GgmlDType::Q5_0 => Format::Q5_0,
+        GgmlDType::Q5_1 => Format::Q5_1,
+        GgmlDType::Q8_0 => Format::Q8_0,
+        GgmlDType::Q4K => Format::Q4K,
+        _ => return None,
+    };
+    kernels::is_supported().then_some(format)
+}
+
+/// Whether candle 0.11 multiplies it for several tokens at once, on this processor.
+fn is_fast(weight: &QTensor) -> candle_core::Result<bool> {
+    let (rows, width) = weight.shape().dims2()?;
+    let fits = width.is_multiple_of(PACKED.0) && rows.is_multiple_of(PACKED.1);
+    Ok(match weight.dtype() {
+        GgmlDType::F32 | GgmlDType::F16 | GgmlDType::BF16 => true,
+        GgmlDType::Q4K | GgmlDType::Q6K => fits,
+        GgmlDType::Q8_0 => fits && has_dot_products(),
+        _ => false,
+    })
+}
+
+#[cfg(target_arch = "x86_64")]
+fn has_dot_products() -> bool {
+    is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni")
+}
+
+/// Elsewhere its kernels have not been measured.
+#[cfg(not(target_arch = "x86_64"))]
+fn has_dot_products() -> bool {
+    true
+}
+
+/// `x` multiplied with the numbers of `weight`, some rows of it after the other.
+fn multiply_plain(weight: &QTensor, x: &Tensor) -> candle_core::Result<Tensor> {
+    let (rows, width) = weight.shape().dims2()?;
+    let step = (PLAIN_NUMBERS_MAX / width.max(1)).max(1);
+    let mut parts = Vec::with_capacity(rows.div_ceil(step));
+    for first in (0..rows).step_by(step) {
+        for part in plain(weight, first..rows.min(first + step))? {
+            parts.push(x.matmul(&part.t()?)?);
+        }
+    }
+    Tensor::cat(&parts, 1)
+}
+
+/// These rows of `weight` spelled out, each thread a part of them.
+fn plain(weight: &QTensor, rows: Range<usize>) -> candle_core::Result<Vec<Tensor>> {
+    let (all, width) = weight.shape().dims2()?;
+    let bytes = weight.data()?;
+    let row_bytes = bytes.len() / all.max(1);
+    let spell = |rows: Range<usize>| {
+        let part = Cow::Borrowed(&bytes[rows.start * row_bytes..rows.end * row_bytes]);
+        let part = QStorage::from_data(part, &Device::Cpu, weight.dtype())?;
+        QTensor::new(part, (rows.len(), width))?.dequantize(&Device::Cpu)
+    };
+    if rows.len() * width < THREAD_NUMBERS_MIN {
+        return Ok(vec![spell(rows)?]);
+    }
+    let step = rows.len().div_ceil(threads().max(1));
+    let parts = rows.clone().step_by(step).map(|first| first..rows.end.min(first + step));
+    std::thread::scope(|scope| {
+        let running: Vec<_> = parts.map(|part| scope.spawn(|| spell(part))).collect();
+        let ended = running.into_iter().map(|thread| thread.join());
+        ended.map(|part| part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// The vector holds whole numbers up to 127 in each group, which rounding leaves as they are.
+        #[test]
+        fn a_kernel_multiplies_like_the_plain_numbers(
+            weights in prop::collection::vec(-2.0_f32..2.0, 5 * 512),
+            x in prop::collection::vec(-127_i8..=127, 512),
+            offset in -1.0_f32..1.0,
+        ) {
+            let weights: Vec<f32> = weights.iter().map(|weight| weight + offset).collect();
+            let mut x: Vec<f32> = x.into_iter().map(f32::from).collect();
+            x.iter_mut().step_by(32).for_each(|x| *x = 127.0);
+            let weights = Tensor::from_vec(weights, (5, 512), &Device::Cpu).unwrap();
+            let bias = Tensor::new(&[1.0_f32, 2.0, 3.0, 4.0, 5.0], &Device::Cpu).unwrap();
+            for format in [
+                GgmlDType::Q4_0,
+                GgmlDType::Q4_1,
+                GgmlDType::Q5_0,
+                GgmlDType::Q5_1,
+                GgmlDType::Q8_0,
+                GgmlDType::Q4K,
+                GgmlDType::F32,
+            ] {
+                let weight = Arc::new(QTensor::quantize(&weights, format).unwrap());
+                let plain = weight.dequantize(&Device::Cpu).unwrap();
+                let column = Tensor::from_slice(&x, (512, 1), &Device::Cpu).unwrap();
+                let expected = plain.matmul(&column).unwrap().flatten_all().unwrap();
+                let expected = (expected + &bias).unwrap().to_vec1::<f32>().unwrap();
+                let projection = Projection::new(weight, Some(bias.clone())).unwrap();
+                let [found, again] = multiply_one([&projection, &projection], &x).unwrap();
+                prop_assert_eq!(&found, &again);
+                for (found, expected) in found.iter().zip(&expected) {
+                    // Some 30,000 is added up.
+                    prop_assert!((found - expected).abs() < 0.1, "{format:?} {found} {expected}");
+                }
+            }
+        }
+    }
+}

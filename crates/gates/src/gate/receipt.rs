@@ -1,0 +1,208 @@
+//! What a run of gates leaves behind.
+
+use std::time::Duration;
+
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::reject::RejectCode;
+use bytes::Bytes;
+use serde::ser::{Serialize, SerializeMap, Serializer};
+use serde_json::{Value, json};
+use smallvec::SmallVec;
+
+use crate::constitution::document::Enforcement;
+use crate::gate::{GateEvidence, GateVerdict};
+use crate::profile::GateProfile;
+
+/// Verdicts that lie in the receipt itself: those of a check, which is made most often. In a batch
+/// they would otherwise be allocated on one thread and freed on another.
+const INLINE: usize = 3;
+
+/// The outcome of a run: which gates said what about which content, under which constitution.
+///
+/// The content is hashed only when asked for.
+#[derive(Clone, Debug)]
+pub struct Receipt {
+    profile: GateProfile,
+    code: Option<RejectCode>,
+    /// Why no gate could speak.
+    fault: Option<Box<str>>,
+    verdicts: SmallVec<[GateVerdict; INLINE]>,
+    constitution: Digest,
+    content: Bytes,
+    took: Vec<Duration>,
+}
+
+impl Receipt {
+    /// A receipt that no gate has spoken on, which is not a pass.
+    pub(super) fn open(profile: GateProfile, constitution: Digest) -> Self {
+        Self {
+            profile,
+            code: None,
+            fault: None,
+            verdicts: SmallVec::new(),
+            constitution,
+            content: Bytes::new(),
+            took: Vec::new(),
+        }
+    }
+
+    /// The same, of `content`.
+    pub(super) fn of(self, content: Bytes) -> Self {
+        Self { content, ..self }
+    }
+
+    /// A refusal before any gate could speak: no time, too much work, a fault of this node.
+    pub fn refusal(
+        profile: GateProfile,
+        constitution: Digest,
+        content: Bytes,
+        code: RejectCode,
+        reason: &str,
+    ) -> Self {
+        let receipt = Self::open(profile, constitution).of(content);
+        Self { code: Some(code), fault: Some(reason.into()), ..receipt }
+    }
+
+    /// Adds a verdict; tells whether it ends the run.
+    pub(super) fn push(&mut self, verdict: GateVerdict) -> bool {
+        let is_final = !verdict.passed && verdict.enforcement == Enforcement::Strict;
+        if is_final {
+            self.code = verdict.code;
+        }
+        self.verdicts.push(verdict);
+        is_final
+    }
+
+    /// Notes how long the last gate took.
+    pub(super) fn took(&mut self, time: Duration) {
+        self.took.push(time);
+    }
+
+    /// The gates that were run.
+    pub fn profile(&self) -> GateProfile {
+        self.profile
+    }
+
+    /// Whether every strict gate passed. A run in which no gate spoke has not.
+    pub fn passed(&self) -> bool {
+        self.code.is_none() && !self.verdicts.is_empty()
+    }
+
+    /// What the first strict gate that failed found, or why no gate could speak.
+    pub fn code(&self) -> Option<RejectCode> {
+        self.code
+    }
+
+    /// Why it did not pass, in words.
+    pub fn reason(&self) -> Option<String> {
+        self.code?;
+        match &self.fault {
+            Some(fault) => Some(fault.to_string()),
+            None => self.verdicts.last().map(reason),
+        }
+    }
+
+    /// What was found wrong and refused nothing, in words: the warnings of advisory gates.
+    pub fn warnings(&self) -> Vec<String> {
+        let is_warning = |verdict: &&GateVerdict| {
+            verdict.code.is_some() && verdict.enforcement == Enforcement::Advisory
+        };
+        self.verdicts.iter().filter(is_warning).map(reason).collect()
+    }
+
+    /// What each gate said, in order, up to the first strict one that failed.
+    pub fn verdicts(&self) -> &[GateVerdict] {
+        &self.verdicts
+    }
+
+    /// How long the gate at `index` took, if the run was timed.
+    pub fn duration(&self, index: usize) -> Option<Duration> {
+        self.took.get(index).copied()
+    }
+
+    /// Digest of the constitution it was judged under.
+    pub fn constitution_digest(&self) -> Digest {
+        self.constitution
+    }
+
+    /// What was judged.
+    pub fn content(&self) -> &[u8] {
+        &self.content
+    }
+
+    /// The domain digest of the content. Computed here and not in the run.
+    pub fn input_hash(&self) -> Digest {
+        domain_separated_digest(&self.content)
+    }
+
+    /// The tree of what it is serialized as.
+    pub fn to_json(&self) -> Value {
+        json!(self)
+    }
+}
+
+/// The form that goes into an envelope: no content, no times.
+impl Serialize for Receipt {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("profile", self.profile.as_str())?;
+        map.serialize_entry("passed", &self.passed())?;
+        map.serialize_entry("constitution", &self.constitution.to_hex())?;
+        map.serialize_entry("input_hash", &self.input_hash().to_hex())?;
+        if let (Some(code), Some(reason)) = (self.code, self.reason()) {
+            map.serialize_entry("code", code.as_str())?;
+            map.serialize_entry("reason", &reason)?;
+        }
+        map.serialize_entry("gates", self.verdicts())?;
+        map.end()
+    }
+}
+
+impl Serialize for GateVerdict {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (scorer, version) = self.scorer().unzip();
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("gate", self.gate.as_str())?;
+        map.serialize_entry("passed", &self.passed)?;
+        map.serialize_entry("code", &self.code.map(RejectCode::as_str))?;
+        map.serialize_entry("score", &self.score)?;
+        map.serialize_entry("threshold", &self.threshold)?;
+        map.serialize_entry("source", self.source.as_str())?;
+        map.serialize_entry("enforcement", self.enforcement.as_str())?;
+        map.serialize_entry("scorer", &scorer)?;
+        map.serialize_entry("version", &version)?;
+        map.serialize_entry("evidence", &self.evidence)?;
+        map.end()
+    }
+}
+
+/// Why a gate did not pass.
+fn reason(verdict: &GateVerdict) -> String {
+    let gate = verdict.gate.as_str();
+    let because = verdict.evidence.as_ref();
+    match (because, verdict.score, verdict.threshold) {
+        (Some(GateEvidence::Harm(harm)), _, Some(ceiling)) => {
+            let (value, ceiling) = (harm.value().value(), ceiling.value());
+            let found = GateEvidence::Harm(harm.clone());
+            format!("it has what looks like {found} (harm {value}, and at most {ceiling} passes)")
+        }
+        (Some(evidence), _, _) if evidence.is_reason() => evidence.to_string(),
+        (_, Some(score), Some(threshold)) => {
+            format!("the {gate} score {} is below {}", score.value(), threshold.value())
+        }
+        (Some(evidence), _, _) => format!("the {gate} score is missing: {evidence}"),
+        (None, _, _) => format!("the {gate} score is missing"),
+    }
+}
+
+/// Two receipts are equal when they say the same of the same; how long it took is no part of it.
+impl PartialEq for Receipt {
+    fn eq(&self, other: &Self) -> bool {
+        self.profile == other.profile
+            && self.code == other.code
+            && self.fault == other.fault
+            && self.verdicts == other.verdicts
+            && self.constitution == other.constitution
+            && self.content == other.content
+    }
+}

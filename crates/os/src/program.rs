@@ -1,0 +1,42 @@
+//! Other programs of this machine: where they are, and that they end with whoever started them.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::{Access, access};
+
+/// Where a program is that can be executed: a path, or a name in the `PATH`.
+pub fn find(program: &Path) -> Option<PathBuf> {
+    let is_program = |path: &PathBuf| path.is_file() && access(path, Access::EXEC_OK).is_ok();
+    if program.components().count() > 1 {
+        return Some(program.to_owned()).filter(is_program);
+    }
+    let paths = std::env::var_os("PATH")?;
+    std::env::split_paths(&paths).map(|folder| folder.join(program)).find(is_program)
+}
+
+/// The same command, which gets this signal when the thread that starts it ends, where `setpriv` of
+/// util-linux can say so.
+pub fn bound_to_this_thread(command: Command, signal: &str) -> Command {
+    let Some(setpriv) = find(Path::new("setpriv")) else { return command };
+    let mut bound = Command::new(setpriv);
+    bound.args(["--pdeathsig", signal, "--"]).arg(command.get_program()).args(command.get_args());
+    let given = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
+    bound.envs(given.collect::<Vec<(&OsStr, &OsStr)>>());
+    bound
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_stays_what_it_is_behind_setpriv() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "true"]);
+        let bound = bound_to_this_thread(command, "TERM");
+        let arguments: Vec<_> = bound.get_args().collect();
+        assert!(arguments.ends_with(&["-c".as_ref(), "true".as_ref()]));
+    }
+}

@@ -1,0 +1,712 @@
+//! The way to other nodes: libp2p over QUIC, or over TCP with Noise where UDP does not get through. Each side knows
+//! the key of the other's transport, which is its peer id; who may do what is for the caller to decide.
+//!
+//! Both transports have the same port number, so nodes tell each other only their TCP addresses.
+//!
+//! The swarm has a task of its own. When that ends, [`P2pNetwork::is_running`] says so.
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
+
+use std::error::Error;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_domain::gossip::PeerTrouble;
+use bytes::Bytes;
+use driver::{Behaviour, SwarmCommand, SwarmDriver};
+use futures_util::{SinkExt, StreamExt};
+use libp2p::connection_limits::{self, ConnectionLimits};
+use libp2p::core::transport::TransportError;
+use libp2p::identity::Keypair;
+use libp2p::multiaddr::Protocol;
+use libp2p::swarm::DialError;
+use libp2p::{Multiaddr, PeerId, StreamProtocol, SwarmBuilder, dcutr, noise, quic, tcp, yamux};
+use libp2p_stream as stream;
+use nearby::Neighbours;
+use paths::Paths;
+use pending::PendingLimit;
+use relay::Served;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
+use tokio_util::task::AbortOnDropHandle;
+
+mod driver;
+pub mod link;
+pub mod membership;
+mod nearby;
+mod paths;
+mod pending;
+mod relay;
+
+/// Bytes of a frame: an envelope of the largest size, with room for what is around it.
+const FRAME_BYTES_MAX: usize = 4 << 20;
+
+/// Connections from others: members have one or two, and who is none soon has none.
+const CONNECTIONS_MAX: u32 = 128;
+
+/// Connections of one peer. When both dial at once there are two relayed and two direct ones; dead ones may linger.
+const CONNECTIONS_PER_PEER_MAX: u32 = 8;
+
+/// A connection without a stream is closed after this time; members speak more often.
+const IDLE: Duration = Duration::from_secs(15);
+
+/// Longest time to connect and open a stream.
+const CONNECT_WAIT: Duration = Duration::from_secs(3);
+
+/// Longest time for a handshake, in either direction.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(4);
+
+/// How often a stream is opened that closes before the other node has taken it, and the time between.
+const TRIES_MAX: u32 = 5;
+const TRY_PAUSE: Duration = Duration::from_millis(3);
+
+/// Commands that wait for the swarm.
+const COMMANDS_MAX: usize = 64;
+
+/// Why there is no way to another node.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum P2pError {
+    /// The port cannot be listened on.
+    #[error("cannot listen to other nodes on {address}: {reason}")]
+    Listen {
+        /// Which one.
+        address: String,
+        /// What the system says.
+        reason: String,
+    },
+    /// The other node cannot be reached: the kind of cause, and what happened at which address.
+    #[error("{1}")]
+    Unreachable(PeerTrouble, String),
+    /// The other node, or the network between, ended the stream.
+    #[error("the connection ended")]
+    Closed,
+    /// What came is not what the protocol says.
+    #[error("the other node sent what this one does not understand: {0}")]
+    Unreadable(String),
+    /// The swarm has ended; its actor is started again.
+    #[error("the network of this node is being started again")]
+    Ended,
+}
+
+impl P2pError {
+    /// What an operator would have to mend.
+    pub fn trouble(&self) -> PeerTrouble {
+        match self {
+            Self::Unreachable(trouble, _) => *trouble,
+            _ => PeerTrouble::Other,
+        }
+    }
+}
+
+/// The node in the network; cheap to clone. The last clone closes it.
+#[derive(Clone)]
+pub struct P2pNetwork {
+    control: stream::Control,
+    commands: mpsc::Sender<SwarmCommand>,
+    listening: watch::Receiver<Vec<Multiaddr>>,
+    neighbours: Neighbours,
+    served: Served,
+    paths: Paths,
+    peer_id: PeerId,
+    port: u16,
+    /// Whether only this machine can reach it, as in tests.
+    is_local: bool,
+    task: Arc<AbortOnDropHandle<()>>,
+}
+
+impl std::fmt::Debug for P2pNetwork {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("P2pNetwork").field("peer_id", &self.peer_id).finish_non_exhaustive()
+    }
+}
+
+/// Clones of one network are equal.
+impl PartialEq for P2pNetwork {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.task, &other.task)
+    }
+}
+
+fn quic_settings(mut config: quic::Config) -> quic::Config {
+    // Shorter than `CONNECT_WAIT`, so that the caller still learns what TCP has found.
+    config.handshake_timeout = Duration::from_secs(2);
+    // Nothing tells of a node that was killed but its silence. Milliseconds.
+    config.max_idle_timeout = 6000;
+    config.keep_alive_interval = Duration::from_secs(1);
+    // Bytes that the other side can make this node hold unread.
+    (config.max_stream_data, config.max_connection_data) = (512 << 10, 4 << 20);
+    config
+}
+
+fn keypair(secret: &[u8; 32]) -> Result<Keypair, P2pError> {
+    Keypair::ed25519_from_bytes(*secret).map_err(|error| P2pError::Unreadable(error.to_string()))
+}
+
+impl P2pNetwork {
+    /// Opens the node to others on `host` and `port`; 0 is any free port. `secret` is the key of its
+    /// transport.
+    ///
+    /// # Errors
+    /// [`P2pError::Listen`] if the port is taken.
+    pub fn start(secret: &[u8; 32], host: IpAddr, port: u16) -> Result<Self, P2pError> {
+        let failed = |error: &dyn std::fmt::Display| P2pError::Listen {
+            address: format!("{host}, port {port}"),
+            reason: error.to_string(),
+        };
+        // The library would share the port with whoever has it, and each would get some of the connections.
+        let free = TcpListener::bind((host, port)).and_then(|it| it.local_addr());
+        let port = free.map_err(|error| failed(&error))?.port();
+        let limits = ConnectionLimits::default()
+            .with_max_established_incoming(Some(CONNECTIONS_MAX))
+            .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX));
+        let (served, paths) = (Served::default(), Paths::default());
+        let behaviour = |key: &Keypair, relay_client| Behaviour {
+            relay: served.relay(key.public().to_peer_id()),
+            relay_client,
+            pending: PendingLimit::default(),
+            hole_punching: dcutr::Behaviour::new(key.public().to_peer_id()),
+            limits: connection_limits::Behaviour::new(limits),
+            streams: stream::Behaviour::new(),
+        };
+        let tcp = tcp::Config::default().nodelay(true);
+        let mut swarm = SwarmBuilder::with_existing_identity(keypair(secret)?)
+            .with_tokio()
+            .with_tcp(tcp, noise::Config::new, yamux::Config::default)
+            .map_err(|error| failed(&error))?
+            .with_quic_config(quic_settings)
+            .with_relay_client(noise::Config::new, yamux::Config::default)
+            .map_err(|error| failed(&error))?
+            .with_behaviour(behaviour)
+            .map_err(|error| failed(&error))?
+            .with_swarm_config(|config| config.with_idle_connection_timeout(IDLE).with_smart_dial())
+            .with_connection_timeout(HANDSHAKE_WAIT)
+            .build();
+        let mut tcp = vec![over_tcp(host, port)];
+        swarm.listen_on(over_tcp(host, port)).map_err(|error| failed(&error))?;
+        let ipv6 = over_tcp(Ipv6Addr::UNSPECIFIED.into(), port);
+        // A machine without IPv6 does without.
+        if host == Ipv4Addr::UNSPECIFIED && swarm.listen_on(ipv6.clone()).is_ok() {
+            tcp.push(ipv6);
+        }
+        let control = swarm.behaviour().streams.new_control();
+        let peer_id = *swarm.local_peer_id();
+        let (commands, received) = mpsc::channel(COMMANDS_MAX);
+        let (shown, listening) = watch::channel(Vec::new());
+        let task = tokio::spawn(SwarmDriver::new(swarm, &tcp, shown, paths.clone()).run(received));
+        let task = Arc::new(AbortOnDropHandle::new(task));
+        let (neighbours, is_local) = (Neighbours::default(), host.is_loopback());
+        Ok(Self {
+            control,
+            commands,
+            listening,
+            neighbours,
+            served,
+            paths,
+            peer_id,
+            port,
+            is_local,
+            task,
+        })
+    }
+
+    /// Announces the node in the local network, and from now on finds others there, until the network ends. Call
+    /// it once.
+    pub fn look_around(&self) {
+        if !self.is_local {
+            self.neighbours.look_around(self.peer_id, self.listening.clone());
+        }
+    }
+
+    /// The peer ids of those who announce themselves in the local network, and where they say they are.
+    pub fn nearby(&self) -> Vec<(String, Vec<String>)> {
+        let text = |all: Vec<Multiaddr>| all.iter().map(shown).collect();
+        self.neighbours.all().into_iter().map(|(peer, all)| (peer.to_string(), text(all))).collect()
+    }
+
+    /// The port on which it listens.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Whether the swarm runs.
+    pub fn is_running(&self) -> bool {
+        !self.task.is_finished()
+    }
+
+    /// The node's own peer id.
+    pub fn peer_id(&self) -> String {
+        self.peer_id.to_string()
+    }
+
+    /// Where it listens, as soon as it does: what others may be told. Loopback is told only if there is
+    /// nothing else.
+    pub async fn addresses(&self) -> Vec<String> {
+        let mut listening = self.listening.clone();
+        let is_known = |all: &Vec<Multiaddr>| {
+            if self.is_local { !all.is_empty() } else { !all.iter().all(is_near) }
+        };
+        // A machine without a network has none that others could use.
+        let _ = tokio::time::timeout(LISTEN_WAIT, listening.wait_for(is_known)).await;
+        let all = self.listening.borrow().clone();
+        let (near, far): (Vec<_>, Vec<_>) = all.into_iter().partition(is_near);
+        let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
+        let is_bridge = |name: &str| Path::new("/sys/class/net").join(name).join("bridge").exists();
+        let is_inside = |it: &Multiaddr| match it.iter().next() {
+            Some(Protocol::Ip4(ip)) => is_of_containers(ip, &routes, is_bridge),
+            _ => false,
+        };
+        let far: Vec<_> = far.into_iter().filter(|it| !is_inside(it)).collect();
+        let told = if far.is_empty() { near } else { far };
+        told.iter().map(Multiaddr::to_string).collect()
+    }
+
+    /// The streams that others open for `protocol`, from now on.
+    ///
+    /// # Errors
+    /// [`P2pError::Ended`] if somebody takes them already.
+    pub fn accept(&self, protocol: &'static str) -> Result<IncomingFrames, P2pError> {
+        let streams = self.control.clone().accept(StreamProtocol::new(protocol));
+        Ok(IncomingFrames(streams.map_err(|_| P2pError::Ended)?))
+    }
+
+    /// Asks a peer, over the connection that there is or a new one to one of `addresses`. Returns the
+    /// first answer and the stream, for more of them. Has no limit of time but for connecting. The question
+    /// is sent once at most, whatever happens to the answer.
+    ///
+    /// # Errors
+    /// [`P2pError`].
+    pub async fn ask<A: DeserializeOwned>(
+        &self,
+        peer_id: &str,
+        addresses: &[String],
+        protocol: &'static str,
+        question: &impl Serialize,
+    ) -> Result<(A, FrameStream), P2pError> {
+        let mut repeats = 1..TRIES_MAX;
+        let mut frames = loop {
+            let mut frames = self.open(peer_id, addresses, protocol).await?;
+            match frames.receive::<()>().await {
+                Ok(()) => break frames,
+                // The library drops a stream when others come at the same moment, before anybody sees it.
+                Err(P2pError::Closed) if repeats.next().is_some() => {
+                    tokio::time::sleep(TRY_PAUSE).await;
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        frames.send(question).await?;
+        let answer = frames.receive().await?;
+        Ok((answer, frames))
+    }
+
+    async fn open(
+        &self,
+        peer_id: &str,
+        addresses: &[String],
+        protocol: &'static str,
+    ) -> Result<FrameStream, P2pError> {
+        let unreachable = |reason| P2pError::Unreachable(PeerTrouble::Other, reason);
+        let peer: PeerId =
+            peer_id.parse().map_err(|_| unreachable(format!("{peer_id} is no peer id")))?;
+        let opened = async {
+            let told = addresses.iter().filter_map(|it| it.parse().ok());
+            let mut addresses = self.neighbours.addresses_of(&peer);
+            addresses.extend(told);
+            let (connected, is_connected) = oneshot::channel();
+            let command = SwarmCommand::Connect { peer, addresses, connected };
+            self.commands.send(command).await.map_err(|_| P2pError::Ended)?;
+            is_connected.await.map_err(|_| P2pError::Ended)??;
+            let stream =
+                self.control.clone().open_stream(peer, StreamProtocol::new(protocol)).await;
+            stream.map(FrameStream::new).map_err(|error| unreachable(error.to_string()))
+        };
+        tokio::time::timeout(CONNECT_WAIT, opened).await.unwrap_or_else(|_| {
+            if !self.paths.of(peer).is_empty() {
+                return Err(unreachable("it is connected and does not answer".to_owned()));
+            }
+            let reason = "no answer; a firewall may drop the connection";
+            let reason = format!("{}: {reason}", addresses.join(", "));
+            Err(P2pError::Unreachable(PeerTrouble::NoAnswer, reason))
+        })
+    }
+
+    /// Says who belongs to the federation: for them the node passes connections on.
+    pub fn set_members<'a>(&self, peer_ids: impl Iterator<Item = &'a str>) {
+        self.served.set(peer_ids.filter_map(|it| it.parse().ok()).collect());
+    }
+
+    /// Has a member that is connected pass connections of others to this node. Asked again, it changes nothing.
+    pub fn reserve(&self, peer_id: &str, address: &str) {
+        if let (Ok(peer), Ok(address)) = (peer_id.parse(), detour(peer_id, address).parse()) {
+            // With so many commands waiting it is asked again.
+            let _ = self.commands.try_send(SwarmCommand::Reserve(peer, address));
+        }
+    }
+
+    /// Whether a peer is connected through another member and not directly.
+    pub fn is_relayed(&self, peer_id: &str) -> bool {
+        peer_id.parse().is_ok_and(|peer| self.paths.is_relayed(peer))
+    }
+
+    /// Where the packets of a peer come from, as a multiaddress, if it is connected directly. Behind a router that
+    /// is an address which the peer itself does not know.
+    pub fn observed_address(&self, peer_id: &str) -> Option<String> {
+        Some(self.paths.direct(peer_id.parse().ok()?)?.to_string())
+    }
+
+    /// Notes what a member has as [`Self::observed_address`] of this node. Relayed peers try it for a direct path.
+    pub fn add_observed_address(&self, address: &str) {
+        // Only IP address and port are believed. Seen over TCP, the UDP port is a guess; most routers keep it.
+        if let Some(address) = address.parse().ok().as_ref().and_then(over_quic) {
+            // If the queue is full, the next answer has it again.
+            let _ = self.commands.try_send(SwarmCommand::Observed(address));
+        }
+    }
+
+    /// Who ended the last connection to a peer, in words, while there is none.
+    pub fn last_ending(&self, peer_id: &str) -> Option<&'static str> {
+        self.paths.ending(peer_id.parse().ok()?)
+    }
+
+    /// Closes what connections there are to a peer, which may be dead without anybody's knowing.
+    pub fn disconnect(&self, peer_id: &str) {
+        if let Ok(peer) = peer_id.parse() {
+            // With so many commands waiting it is asked again.
+            let _ = self.commands.try_send(SwarmCommand::Disconnect(peer));
+        }
+    }
+}
+
+/// The address of whoever has reserved a way through the member `peer_id`, which is at `address`.
+pub fn detour(peer_id: &str, address: &str) -> String {
+    format!("{address}/p2p/{peer_id}/p2p-circuit")
+}
+
+/// An address as nodes tell it to each other.
+pub fn multiaddress(address: &SocketAddr) -> String {
+    over_tcp(address.ip(), address.port()).to_string()
+}
+
+fn over_tcp(host: IpAddr, port: u16) -> Multiaddr {
+    Multiaddr::from(host).with(Protocol::Tcp(port))
+}
+
+/// The QUIC address that has the IP address and port of a direct one.
+fn over_quic(address: &Multiaddr) -> Option<Multiaddr> {
+    let mut parts = address.iter();
+    let (ip @ (Protocol::Ip4(_) | Protocol::Ip6(_)), Protocol::Tcp(port) | Protocol::Udp(port)) =
+        (parts.next()?, parts.next()?)
+    else {
+        return None;
+    };
+    (!is_circuit(address))
+        .then(|| [ip, Protocol::Udp(port), Protocol::QuicV1].into_iter().collect())
+}
+
+fn is_quic(address: &Multiaddr) -> bool {
+    address.iter().any(|part| part == Protocol::QuicV1)
+}
+
+/// Whether an address leads through another member.
+fn is_circuit(address: &Multiaddr) -> bool {
+    address.iter().any(|part| part == Protocol::P2pCircuit)
+}
+
+/// The system says within milliseconds which addresses it has.
+const LISTEN_WAIT: Duration = Duration::from_millis(500);
+
+/// Whether an address means something only on this machine, or only on one of its links.
+fn is_near(address: &Multiaddr) -> bool {
+    match address.iter().next() {
+        Some(Protocol::Ip4(ip)) => ip.is_loopback() || ip.is_link_local(),
+        Some(Protocol::Ip6(ip)) => ip.is_loopback() || ip.is_unicast_link_local(),
+        _ => true,
+    }
+}
+
+/// Whether an address is that of a bridge to containers or virtual machines, which nobody outside reaches. A
+/// bridge by which the machine reaches the rest of the world is none of these. `routes` is the system's table
+/// (proc_pid_net(5)): name, destination, gateway, flags, three more, mask; addresses in hexadecimal.
+fn is_of_containers(ip: Ipv4Addr, routes: &str, is_bridge: impl Fn(&str) -> bool) -> bool {
+    let number = |text: &str| u32::from_str_radix(text, 16).ok().map(u32::from_be);
+    let routes: Vec<(&str, u32, u32)> = routes
+        .lines()
+        .filter_map(|line| {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            Some((*fields.first()?, number(fields.get(1)?)?, number(fields.get(7)?)?))
+        })
+        .collect();
+    let own = routes.iter().find(|(_, to, mask)| *mask != 0 && ip.to_bits() & mask == *to);
+    own.is_some_and(|(name, ..)| {
+        is_bridge(name) && !routes.iter().any(|(other, _, mask)| other == name && *mask == 0)
+    })
+}
+
+/// Why there is no connection: for each address the cause behind all others, and the kind of the most telling.
+fn explain(error: &DialError) -> P2pError {
+    let unreachable = |trouble, reason: String| P2pError::Unreachable(trouble, reason);
+    let failures = match error {
+        DialError::Transport(failures) => failures,
+        DialError::WrongPeerId { address, .. } => {
+            let reason = format!("{}: another node answers there", shown(address));
+            return unreachable(PeerTrouble::OtherNode, reason);
+        }
+        DialError::NoAddresses => {
+            return unreachable(PeerTrouble::Other, "it has told no address".to_owned());
+        }
+        other => return unreachable(PeerTrouble::Other, other.to_string()),
+    };
+    let mut troubles = Vec::new();
+    let cause = |(address, error): &(Multiaddr, TransportError<io::Error>)| {
+        troubles.push(trouble(error));
+        let mut cause: &dyn Error = error;
+        while let Some(deeper) = cause.source() {
+            cause = deeper;
+        }
+        format!("{}: {cause}", shown(address))
+    };
+    // QUIC only ever times out; TCP tells why.
+    let reasons: Vec<String> = failures.iter().filter(|(it, _)| !is_quic(it)).map(cause).collect();
+    unreachable(troubles.into_iter().min().unwrap_or(PeerTrouble::Other), reasons.join("; "))
+}
+
+/// What the system says. Of some errors libp2p gives it as no source, but its number is in every text.
+fn trouble(error: &(dyn Error + 'static)) -> PeerTrouble {
+    let text = error.to_string();
+    let number = text.split_once("(os error ").and_then(|(_, rest)| rest.split_once(')'));
+    let system =
+        number.and_then(|(number, _)| number.parse().ok()).map(io::Error::from_raw_os_error);
+    let kind = system.as_ref().or_else(|| error.downcast_ref()).map(io::Error::kind);
+    match kind {
+        Some(io::ErrorKind::ConnectionRefused) => PeerTrouble::NothingListens,
+        Some(io::ErrorKind::TimedOut) => PeerTrouble::NoAnswer,
+        Some(io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable) => {
+            PeerTrouble::NoRoute
+        }
+        _ => error.source().map_or(PeerTrouble::Other, trouble),
+    }
+}
+
+/// An address as people write it.
+fn shown(address: &Multiaddr) -> String {
+    let mut parts = address.iter();
+    let ip = match parts.next() {
+        Some(Protocol::Ip4(ip)) => IpAddr::V4(ip),
+        Some(Protocol::Ip6(ip)) => IpAddr::V6(ip),
+        _ => return address.to_string(),
+    };
+    match parts.next() {
+        Some(Protocol::Tcp(port) | Protocol::Udp(port)) => SocketAddr::new(ip, port).to_string(),
+        _ => address.to_string(),
+    }
+}
+
+/// Streams that others open.
+pub struct IncomingFrames(stream::IncomingStreams);
+
+impl std::fmt::Debug for IncomingFrames {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("IncomingFrames")
+    }
+}
+
+impl IncomingFrames {
+    /// The next one with the peer id of who opened it; `None` when the network has ended.
+    pub async fn next(&mut self) -> Option<(String, FrameStream)> {
+        let (peer, stream) = self.0.next().await?;
+        Some((peer.to_string(), FrameStream::new(stream)))
+    }
+}
+
+/// Messages in both directions: frames of JSON behind their length in four bytes. Dropped, it ends, and
+/// the other side notices.
+#[derive(Debug)]
+pub struct FrameStream(Framed<Compat<libp2p::Stream>, LengthDelimitedCodec>);
+
+impl FrameStream {
+    fn new(stream: libp2p::Stream) -> Self {
+        let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
+        Self(Framed::new(stream.compat(), codec))
+    }
+
+    /// Sends a message; waits while the other side has enough to read.
+    ///
+    /// # Errors
+    /// [`P2pError::Closed`]; [`P2pError::Unreadable`] for one that is too large.
+    pub async fn send(&mut self, message: &impl Serialize) -> Result<(), P2pError> {
+        let unreadable = |error: &dyn std::fmt::Display| P2pError::Unreadable(error.to_string());
+        let json = serde_json::to_vec(message).map_err(|error| unreadable(&error))?;
+        if json.len() > FRAME_BYTES_MAX {
+            return Err(unreadable(&"too much for one message"));
+        }
+        self.0.send(Bytes::from(json)).await.map_err(|_| P2pError::Closed)
+    }
+
+    /// The question of who opened the stream, who sends it as soon as he knows that somebody reads it.
+    ///
+    /// # Errors
+    /// As [`FrameStream::receive`].
+    pub async fn receive_question<T: DeserializeOwned>(&mut self) -> Result<T, P2pError> {
+        self.send(&()).await?;
+        self.receive().await
+    }
+
+    /// The next message.
+    ///
+    /// # Errors
+    /// [`P2pError::Closed`] at the end; [`P2pError::Unreadable`] for something else than a `T`.
+    pub async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, P2pError> {
+        let frame = self.0.next().await.ok_or(P2pError::Closed)?.map_err(|_| P2pError::Closed)?;
+        serde_json::from_slice(&frame).map_err(|error| P2pError::Unreadable(error.to_string()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_of_containers_are_told_to_nobody() {
+        let routes = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\
+                      br0 00000000 0101A8C0 0003 0 0 0 00000000 0 0 0\n\
+                      br0 0001A8C0 00000000 0001 0 0 0 00FFFFFF 0 0 0\n\
+                      docker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n\
+                      wg0 0000000A 00000000 0001 0 0 0 000000FF 0 0 0\n";
+        let inside =
+            |ip: [u8; 4]| is_of_containers(Ipv4Addr::from(ip), routes, |name| name != "wg0");
+        assert!(inside([172, 17, 0, 1]));
+        for outside in [[192, 168, 1, 7], [10, 0, 0, 2], [203, 0, 113, 1]] {
+            assert!(!inside(outside), "{outside:?}");
+        }
+    }
+
+    #[test]
+    fn of_an_address_that_another_node_tells_only_ip_and_port_are_kept() {
+        let kept = |text: &str| over_quic(&text.parse().unwrap()).map(|it| it.to_string());
+        assert_eq!(
+            kept("/ip4/192.0.2.1/tcp/7/dns/example.org").unwrap(),
+            "/ip4/192.0.2.1/udp/7/quic-v1"
+        );
+        assert_eq!(kept("/dns/example.org/tcp/7"), None);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_moved_is_found_where_it_announces_itself() {
+        let [asking, asked] = [1, 2].map(|last| {
+            P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
+        });
+        let mut questions = asked.accept("/test").unwrap();
+        let answering = tokio::spawn(async move {
+            let (_, mut frames) = questions.next().await.unwrap();
+            let question: u32 = frames.receive_question().await.unwrap();
+            frames.send(&(question + 1)).await.unwrap();
+            let _ = frames.receive::<()>().await;
+        });
+        let (peer_id, old) = (asked.peer_id(), ["/ip4/127.0.1.3/tcp/1".to_owned()]);
+        let lost = asking.ask::<u32>(&peer_id, &old, "/test", &1).await.unwrap_err();
+        assert_eq!(lost.trouble(), PeerTrouble::NothingListens, "{lost}");
+        asking.neighbours.add(asked.peer_id, asked.addresses().await[0].parse().unwrap());
+        assert_eq!(asking.ask::<u32>(&peer_id, &old, "/test", &1).await.unwrap().0, 2);
+        assert_eq!(asking.nearby(), [(peer_id, vec![format!("127.0.1.2:{}", asked.port())])]);
+        answering.await.unwrap();
+    }
+
+    /// Answers what others ask with the next number.
+    fn count(network: &P2pNetwork) -> AbortOnDropHandle<()> {
+        let mut questions = network.accept("/test").unwrap();
+        AbortOnDropHandle::new(tokio::spawn(async move {
+            while let Some((_, mut frames)) = questions.next().await {
+                let Ok(question) = frames.receive_question::<u32>().await else { continue };
+                let _ = frames.send(&(question + 1)).await;
+                let _ = frames.receive::<()>().await;
+            }
+        }))
+    }
+
+    #[tokio::test]
+    async fn members_speak_through_a_third_one_until_they_find_a_direct_path() {
+        let [one, two, third, stranger] = [4, 5, 6, 7].map(|last| {
+            P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
+        });
+        let (_answering, _counting) = (count(&third), count(&two));
+        let (one_id, two_id, third_id) = (one.peer_id(), two.peer_id(), third.peer_id());
+        third.set_members([one_id.as_str(), two_id.as_str()].into_iter());
+        let there = third.addresses().await;
+        assert_eq!(two.ask::<u32>(&third_id, &there, "/test", &1).await.unwrap().0, 2);
+        two.reserve(&third_id, &there[0]);
+        let through = [detour(&third_id, &there[0])];
+        // Until the third one has taken note of it.
+        let mut answer = Err(P2pError::Ended);
+        for _ in 0..100 {
+            answer = one.ask::<u32>(&two_id, &through, "/test", &1).await.map(|(answer, _)| answer);
+            if answer.is_ok() {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        assert_eq!(answer, Ok(2));
+        assert!(one.is_relayed(&two_id) && two.is_relayed(&one_id) && !two.is_relayed(&third_id));
+        assert!(stranger.ask::<u32>(&two_id, &through, "/test", &1).await.is_err());
+
+        for node in [&one, &two] {
+            node.add_observed_address(&node.addresses().await[0]);
+        }
+        one.disconnect(&two_id);
+        until(async || one.last_ending(&two_id).is_some_and(|it| it.starts_with("this node")))
+            .await;
+        let ask = async || one.ask::<u32>(&two_id, &through, "/test", &1).await.is_ok();
+        until(async || ask().await && one.observed_address(&two_id).is_some()).await;
+        // A stream that went through the relay would end with it.
+        let mut incoming = two.accept("/held").unwrap();
+        let mut held = Vec::new();
+        for _ in 0..16 {
+            let (opened, taken) = tokio::join!(one.open(&two_id, &[], "/held"), incoming.next());
+            held.push((opened.unwrap(), taken.unwrap().1));
+        }
+        drop(third);
+        until(async || {
+            one.last_ending(&third_id).is_some_and(|it| it.starts_with("the other side"))
+        })
+        .await;
+        for (near, far) in &mut held {
+            near.send(&7).await.unwrap();
+            assert_eq!(tokio::time::timeout(IDLE, far.receive()).await.unwrap(), Ok(7));
+        }
+    }
+
+    async fn until(is_so: impl AsyncFn() -> bool) {
+        let wait = async {
+            while !is_so().await {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn tcp_serves_while_the_udp_port_is_taken_and_quic_once_it_is_free() {
+        let host = IpAddr::from([127, 0, 1, 8]);
+        let take = |_| {
+            std::net::UdpSocket::bind(TcpListener::bind((host, 0)).ok()?.local_addr().ok()?).ok()
+        };
+        let taken = (0..100).find_map(take).unwrap();
+        let [asked, asking] = [(9, taken.local_addr().unwrap().port()), (8, 0)]
+            .map(|(key, port)| P2pNetwork::start(&[key; 32], host, port).unwrap());
+        let (_counting, peer_id, tcp) = (count(&asked), asked.peer_id(), asked.addresses().await);
+        asking.ask::<u32>(&peer_id, &tcp, "/test", &1).await.unwrap();
+        assert_eq!(asking.observed_address(&peer_id).as_ref(), tcp.first());
+        drop(taken);
+        until(async || {
+            asking.disconnect(&peer_id);
+            let is_answered = asking.ask::<u32>(&peer_id, &tcp, "/test", &1).await.is_ok();
+            is_answered
+                && asking.observed_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
+        })
+        .await;
+    }
+}

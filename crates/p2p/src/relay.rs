@@ -1,0 +1,56 @@
+//! Members that do not reach each other speak through a third one, which passes on encrypted bytes: circuit relay
+//! v2 (<https://github.com/libp2p/specs/blob/master/relay/circuit-v2.md>), for members only.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use bizra_domain::gossip::roster::MEMBERS_MAX;
+use libp2p::relay::{Behaviour, Config, RateLimiter, Status};
+use libp2p::{Multiaddr, PeerId};
+
+/// Circuits through this node at once, and those of one member: two may dial each other at the same moment.
+const CIRCUITS_MAX: usize = MEMBERS_MAX * MEMBERS_MAX;
+const CIRCUITS_PER_PEER_MAX: usize = 2 * MEMBERS_MAX;
+
+/// The longest life of a circuit, and the most bytes in each direction. Then it is opened anew.
+const CIRCUIT_LIFE: Duration = Duration::from_secs(3600);
+const CIRCUIT_BYTES_MAX: u64 = 256 << 20;
+
+/// Whom this node serves as a relay. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Served(Arc<ArcSwap<HashSet<PeerId>>>);
+
+impl Served {
+    pub(super) fn set(&self, members: HashSet<PeerId>) {
+        self.0.store(Arc::new(members));
+    }
+
+    /// The relay that serves them.
+    pub(super) fn relay(&self, own: PeerId) -> Behaviour {
+        let members_only = || {
+            let served = self.clone();
+            let is_served =
+                move |peer: PeerId, _: &Multiaddr, _: Instant| served.0.load().contains(&peer);
+            vec![Box::new(is_served) as Box<dyn RateLimiter>]
+        };
+        let mut relay = Behaviour::new(
+            own,
+            Config {
+                // That of a member which was killed lingers beside its new one.
+                max_reservations: 2 * MEMBERS_MAX,
+                max_reservations_per_peer: 1,
+                reservation_duration: CIRCUIT_LIFE,
+                reservation_rate_limiters: members_only(),
+                max_circuits: CIRCUITS_MAX,
+                max_circuits_per_peer: CIRCUITS_PER_PEER_MAX,
+                max_circuit_duration: CIRCUIT_LIFE,
+                max_circuit_bytes: CIRCUIT_BYTES_MAX,
+                circuit_src_rate_limiters: members_only(),
+            },
+        );
+        relay.set_status(Some(Status::Enable));
+        relay
+    }
+}

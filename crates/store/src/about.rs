@@ -1,0 +1,298 @@
+//! What the store knows of itself: the version of its tables, whose it is, where its file lies, and
+//! whether that is a copy.
+//!
+//! A copy may be older than what it was copied from, or the original may still run. So it begins with
+//! an empty memory of what it consumed, and [`Store::copied_ms`] tells whoever must not decide the same
+//! thing twice.
+
+use std::fs::Metadata;
+use std::mem::take;
+use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::Ordering;
+use std::time::UNIX_EPOCH;
+
+use bizra_os::clock;
+use bizra_proof::bytes::{from_hex, to_hex};
+use bizra_proof::envelope::verify::FUTURE_MS_MAX;
+use bizra_proof::id::NodeId;
+use redb::{
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+};
+use tracing::{error, warn};
+
+use super::copy::TableCopier;
+use super::replay::ReplayTables;
+use super::wal::WalRecord;
+use super::writer::Op;
+use super::{Medium, Store, StoreError, durable, log, unless_absent, wal};
+
+const ABOUT: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
+/// The version of the tables. Stores of the first version do not say it.
+const FORMAT: &str = "format";
+/// The node id that signed when the node last started.
+const OWNER: &str = "owner";
+/// Where the file lies.
+const PLACE: &str = "place";
+/// When the file began its life in this place, in milliseconds since the Unix epoch.
+const BEGAN: &str = "began_ms";
+/// The same, for as long as nobody said that what it was copied from is gone.
+const COPIED: &str = "copied_ms";
+
+/// Which transparency log this is: 128 random bits in hex.
+const LOG: &str = "log";
+
+/// The version that is written here. The second one keeps the log small and lets it forget; the third has a
+/// transparency log; the fourth a write-ahead log, which an earlier version would overlook.
+const FORMAT_NOW: u64 = 4;
+
+/// What is wrong with a file that cannot be read.
+pub(super) const DAMAGED: &str = "it is damaged, or was copied while its node ran; put a backup in its place \
+                                  (`bizra backup` makes them), or move it away, with node.wal, to begin anew";
+
+/// Where a file lies: its number in its file system, and when it was made there, in nanoseconds. A copy
+/// has others; what was only moved has not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Place {
+    inode: u64,
+    born_ns: Option<u128>,
+}
+
+impl Place {
+    pub(super) fn of(metadata: &Metadata) -> Self {
+        let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
+        Self { inode: metadata.ino(), born_ns: born.map(|born| born.as_nanos()) }
+    }
+
+    /// The age tells more, where the file system knows it: two fresh ones number their files alike.
+    fn is_another(self, before: Self) -> bool {
+        match (self.born_ns, before.born_ns) {
+            (Some(now), Some(before)) => now != before,
+            _ => self.inode != before.inode,
+        }
+    }
+
+    fn to_text(self) -> String {
+        format!("{} {}", self.inode, self.born_ns.unwrap_or_default())
+    }
+
+    fn from_text(text: &str) -> Option<Self> {
+        let (inode, born) = text.split_once(' ')?;
+        let born_ns = Some(born.parse().ok()?).filter(|born| *born > 0);
+        Some(Self { inode: inode.parse().ok()?, born_ns })
+    }
+}
+
+/// What a store says of itself.
+#[derive(Debug, Default)]
+pub(super) struct About {
+    format: Option<u64>,
+    place: Option<Place>,
+    pub(super) began_ms: Option<i64>,
+    pub(super) copied_ms: Option<i64>,
+}
+
+impl About {
+    /// Whether its tables are those of today.
+    pub(super) fn has_present_tables(&self) -> bool {
+        matches!(self.format, Some(3 | FORMAT_NOW))
+    }
+
+    pub(super) fn read(db: &Database) -> Result<Self, redb::Error> {
+        let read = db.begin_read()?;
+        let Some(table) = unless_absent(read.open_table(ABOUT))? else {
+            return Ok(Self::default());
+        };
+        let text = |key| -> Result<Option<String>, redb::Error> {
+            Ok(table.get(key)?.map(|text| text.value().to_owned()))
+        };
+        Ok(Self {
+            format: text(FORMAT)?.and_then(|text| text.parse().ok()),
+            place: text(PLACE)?.and_then(|text| Place::from_text(&text)),
+            began_ms: text(BEGAN)?.and_then(|text| text.parse().ok()),
+            copied_ms: text(COPIED)?.and_then(|text| text.parse().ok()),
+        })
+    }
+}
+
+/// Opens a store of any version up to this one, and brings it up to this one. The records are those that its
+/// write-ahead log has and its tables lack.
+pub(super) fn open(medium: &Medium) -> Result<(Database, About, Vec<WalRecord>), String> {
+    let text = |error: redb::Error| error.to_string();
+    let mut db = (medium.open)(false)?;
+    let mut about = About::read(&db).map_err(text)?;
+    let is_copy = match (medium.place, about.place) {
+        (Some(now), Some(before)) => now.is_another(before),
+        _ => false,
+    };
+    if is_copy {
+        // What was copied while it was written may look whole where it is not.
+        drop(db);
+        db = (medium.open)(true)?;
+    }
+    let mut unapplied = Vec::new();
+    match about.format {
+        Some(format) if format > FORMAT_NOW => {
+            return Err(format!(
+                "a later version of the node wrote it (format {format}; this one reads up to \
+                 {FORMAT_NOW}); install that version again, or restore a backup from before"
+            ));
+        }
+        Some(FORMAT_NOW) => {
+            let bytes = (medium.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
+            let read = db.begin_read().map_err(|error| error.to_string())?;
+            unapplied = wal::unapplied(&read, &bytes).map_err(text)?;
+        }
+        Some(3) => {}
+        Some(2) => log::grow_tree(&db)?,
+        _ => log::upgrade(&db)?,
+    }
+    if is_copy
+        || about.format != Some(FORMAT_NOW)
+        || (about.place.is_none() && medium.place.is_some())
+    {
+        let mut drawn = [0; 16];
+        getrandom::fill(&mut drawn).map_err(|error| error.to_string())?;
+        settle(&db, medium.place, is_copy, &to_hex(&drawn), &take(&mut unapplied)).map_err(text)?;
+        about = About::read(&db).map_err(text)?;
+    }
+    if about.copied_ms.is_some() {
+        warn!(
+            "this store is a copy: the node takes no part in decisions until it is told that the original \
+             does not run any more (bizra restore --accept)"
+        );
+    }
+    Ok((db, about, unapplied))
+}
+
+/// Writes down what the store is from now on. `new_log` names its transparency log if it has no name, or
+/// that of another store.
+fn settle(
+    db: &Database,
+    place: Option<Place>,
+    is_copy: bool,
+    new_log: &str,
+    unapplied: &[WalRecord],
+) -> Result<(), redb::Error> {
+    let (write, now_ms) = (durable(db)?, clock::now_ms());
+    // Under another name the log would not know them again.
+    wal::apply(&write, unapplied)?;
+    {
+        let mut table = write.open_table(ABOUT)?;
+        let is_new = table.get(BEGAN)?.is_none();
+        table.insert(FORMAT, FORMAT_NOW.to_string().as_str())?;
+        if let Some(place) = place {
+            table.insert(PLACE, place.to_text().as_str())?;
+        }
+        if is_new || is_copy {
+            table.insert(BEGAN, now_ms.to_string().as_str())?;
+        }
+        if is_copy || table.get(LOG)?.is_none() {
+            table.insert(LOG, new_log)?;
+        }
+        if is_copy {
+            table.insert(COPIED, now_ms.to_string().as_str())?;
+            // What was consumed since the copy was made is not known.
+            ReplayTables::open(&write)?.forget_until(now_ms.saturating_add(FUTURE_MS_MAX))?;
+        }
+    }
+    write.commit()?;
+    Ok(())
+}
+
+/// Which transparency log this is.
+pub(super) fn log(read: &ReadTransaction) -> Result<[u8; 16], redb::Error> {
+    let log = read.open_table(ABOUT)?.get(LOG)?.and_then(|log| from_hex(log.value()).ok());
+    log.ok_or_else(|| redb::Error::Corrupted("its transparency log has no name".to_owned()))
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(ABOUT)?;
+    // Wherever it is put, it is a copy.
+    let nowhere = Place { inode: 0, born_ns: Some(1) };
+    tables.write.open_table(ABOUT)?.insert(PLACE, nowhere.to_text().as_str())?;
+    Ok(())
+}
+
+/// Changes what the store says of itself, as part of a transaction.
+pub(super) struct AboutTable<'t>(redb::Table<'t, &'static str, &'static str>);
+
+impl<'t> AboutTable<'t> {
+    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self(write.open_table(ABOUT)?))
+    }
+
+    pub(super) fn set_owner(&mut self, owner: NodeId) -> Result<(), redb::Error> {
+        self.0.insert(OWNER, owner.to_hex().as_str())?;
+        Ok(())
+    }
+
+    pub(super) fn accept_copy(&mut self) -> Result<(), redb::Error> {
+        self.0.remove(COPIED)?;
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Whose store it is: the node id that signed when the node last started, or else the one that sealed
+    /// the newest envelope. Reads the disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn owner(&self) -> Result<Option<NodeId>, StoreError> {
+        self.read(|read| {
+            if let Some(table) = unless_absent(read.open_table(ABOUT))?
+                && let Some(owner) = table.get(OWNER)?
+            {
+                return Ok(NodeId::from_hex(owner.value()).ok());
+            }
+            let newest = log::newest(read)?;
+            Ok(newest.map(|head| NodeId::of_key(&head.public_key)))
+        })
+    }
+
+    /// Remembers whose store it is. Answers when that is on disk.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn set_owner(&self, owner: NodeId) -> Result<(), StoreError> {
+        if self.owner()? == Some(owner) {
+            return Ok(());
+        }
+        self.submit(Op::SetOwner(owner)).await.map(|_| ())
+    }
+
+    /// When this store began its life as a copy of another, in milliseconds since the Unix epoch; `None` if
+    /// it is none, or if [`Store::accept_copy`] was called. Until then its node must decide nothing that
+    /// the original may have decided otherwise.
+    pub fn copied_ms(&self) -> Option<i64> {
+        Some(self.shared.copied_ms.load(Ordering::Acquire)).filter(|copied_ms| *copied_ms != 0)
+    }
+
+    /// Takes the copy for the original: that one does not run any more, and what it decided is known.
+    /// Answers when that is on disk.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn accept_copy(&self) -> Result<(), StoreError> {
+        self.submit(Op::AcceptCopy).await?;
+        self.shared.copied_ms.store(0, Ordering::Release);
+        Ok(())
+    }
+
+    /// Notes that something was signed at `at_ms` with the key of this node, which did not do it. Nothing
+    /// follows from what is older than the store.
+    pub fn note_twin(&self, at_ms: i64) {
+        if at_ms > self.shared.began_ms && self.shared.twin_ms.set(at_ms).is_ok() {
+            error!(
+                at_ms,
+                "another node signs with the key of this one; stop one of them, and give it a key of its own"
+            );
+        }
+    }
+
+    /// When another node was first seen to sign with the key of this one, in milliseconds since the Unix
+    /// epoch.
+    pub fn twin_ms(&self) -> Option<i64> {
+        self.shared.twin_ms.get().copied()
+    }
+}

@@ -1,0 +1,181 @@
+//! Encrypted keystores: to unlock one, to make one, to make one plain again.
+//!
+//! The identities are encrypted with a random data key, and the data key with the passphrase, in
+//! `keystore.key`. That file is what counts: a keystore is encrypted when it is there. It is written
+//! before the first identity is encrypted, and removed after the last one was written open; whoever
+//! reads an encrypted keystore next encrypts what a crash left open. So a switch that was cut off
+//! leaves a keystore that is encrypted, and that its passphrase opens.
+//!
+//! A new passphrase encrypts the same data key anew. Whoever has an old copy of `keystore.key` and
+//! knows its passphrase can read the identities as before: against that only new keys help.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bizra_domain::passphrase::Passphrase;
+use bizra_os::private_file;
+use serde_json::Map;
+
+use super::cipher::CipherKey;
+use super::rotate::{RECORD, named};
+use super::sealed::{self, KeyFileKind};
+use super::{ACTIVE, FILE_BYTES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files};
+
+/// The file with the data key.
+const KEY_FILE: &str = "keystore.key";
+
+impl Keystore {
+    /// Whether a passphrase is needed to read it.
+    ///
+    /// # Errors
+    /// When the directory cannot be looked at.
+    pub fn is_encrypted(&self) -> Result<bool, KeystoreError> {
+        let path = self.key_path();
+        match fs::symlink_metadata(&path) {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
+            Err(source) => Err(KeystoreError::Io { path, source }),
+        }
+    }
+
+    /// Opens an encrypted keystore for as long as this value lives; one that is not encrypted is
+    /// left alone. Takes a tenth of a second and 64 MiB.
+    ///
+    /// # Errors
+    /// [`KeystoreError::KeyFile`], which tells a wrong passphrase from a damaged file.
+    pub fn unlock(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
+        let mut held = self.hold();
+        if !self.is_encrypted()? {
+            return Ok(());
+        }
+        let path = self.key_path();
+        let text = private_file::read(&path, FILE_BYTES_MAX)?;
+        let opened = sealed::open(KeyFileKind::DataKey, &text, passphrase)
+            .map_err(|problem| KeystoreError::KeyFile { path, problem })?;
+        *held = Some(CipherKey::from_bytes(opened.secret));
+        Ok(())
+    }
+
+    /// Encrypts every identity.
+    ///
+    /// # Errors
+    /// [`KeystoreError`], also when it is encrypted already.
+    pub fn encrypt(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
+        let mut held = self.hold();
+        if self.is_encrypted()? {
+            return Err(KeystoreError::Encrypted { dir: self.dir.clone() });
+        }
+        let identities = self.read_whole(None)?;
+        let key = CipherKey::random()?;
+        self.write_key(&key, passphrase)?;
+        let key = held.insert(key);
+        self.write_all(&identities, Some(key))
+    }
+
+    /// Writes every identity open, protected by nothing but the mode of its file.
+    ///
+    /// # Errors
+    /// [`KeystoreError`], also when it is not encrypted or not unlocked.
+    pub fn decrypt(&self) -> Result<(), KeystoreError> {
+        let mut held = self.hold();
+        if !self.is_encrypted()? {
+            return Err(KeystoreError::Plain { dir: self.dir.clone() });
+        }
+        let identities = self.read_whole(held.as_ref())?;
+        self.write_all(&identities, None)?;
+        let path = self.key_path();
+        fs::remove_file(&path).map_err(|source| KeystoreError::Io { path, source })?;
+        private_file::sync_dir(&self.dir)?;
+        *held = None;
+        Ok(())
+    }
+
+    /// Lets another passphrase open it, and the former one no more.
+    ///
+    /// # Errors
+    /// [`KeystoreError`], also when it is not encrypted or not unlocked; the former passphrase then
+    /// opens it still.
+    pub fn change_passphrase(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
+        let held = self.hold();
+        match self.protection(held.as_ref())? {
+            Some(key) => self.write_key(key, passphrase),
+            None => Err(KeystoreError::Plain { dir: self.dir.clone() }),
+        }
+    }
+
+    /// Writes a copy of this keystore that only a passphrase opens into another data directory, also while a
+    /// node uses this one. One that is encrypted is copied as it is; `passphrase` is asked for the one of a copy
+    /// of another.
+    ///
+    /// # Errors
+    /// [`KeystoreError`], or that of `passphrase`.
+    pub fn copy_to<E: From<KeystoreError>>(
+        &self,
+        data_dir: &Path,
+        passphrase: impl FnOnce() -> Result<Passphrase, E>,
+    ) -> Result<(), E> {
+        let copy = Self::new(data_dir);
+        copy.prepare()?;
+        if self.is_encrypted()? {
+            return Ok(self.copy_files(&copy, |name| !private_file::is_temporary(name))?);
+        }
+        // The pointer first: what it names is there when the identities are read.
+        self.copy_files(&copy, |name| name == ACTIVE)?;
+        self.copy_files(&copy, |name| name.ends_with(RECORD))?;
+        let read = |id| files::read(&self.dir.join(format!("{id}{SUFFIX}")), id, None);
+        let identities = named(&self.dir, SUFFIX)?.into_iter().map(read);
+        let identities = identities.map(|read| Ok(read?.identity));
+        let identities = identities.collect::<Result<Vec<_>, KeystoreError>>()?;
+        let key = CipherKey::random()?;
+        copy.write_key(&key, &passphrase()?)?;
+        Ok(copy.write_all(&identities, Some(&key))?)
+    }
+
+    fn copy_files(
+        &self,
+        copy: &Self,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<(), KeystoreError> {
+        let fail = |source| KeystoreError::Io { path: self.dir.clone(), source };
+        for entry in fs::read_dir(&self.dir).map_err(fail)? {
+            let name = entry.map_err(fail)?.file_name();
+            if let Some(name) = name.to_str().filter(|name| is_wanted(name)) {
+                let content = private_file::read(&self.dir.join(name), FILE_BYTES_MAX)?;
+                private_file::write(&copy.dir, name, &content)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The key to read and write identities with; `None` if they lie open.
+    pub(super) fn protection<'k>(
+        &self,
+        key: Option<&'k CipherKey>,
+    ) -> Result<Option<&'k CipherKey>, KeystoreError> {
+        match (self.is_encrypted()?, key) {
+            (false, _) => Ok(None),
+            (true, Some(key)) => Ok(Some(key)),
+            (true, None) => Err(KeystoreError::Locked { dir: self.dir.clone() }),
+        }
+    }
+
+    fn key_path(&self) -> PathBuf {
+        self.dir.join(KEY_FILE)
+    }
+
+    fn write_key(&self, key: &CipherKey, passphrase: &Passphrase) -> Result<(), KeystoreError> {
+        let text = sealed::seal(KeyFileKind::DataKey, Map::new(), key.as_bytes(), passphrase)?;
+        Ok(private_file::write(&self.dir, KEY_FILE, &text)?)
+    }
+
+    fn write_all(
+        &self,
+        identities: &[StoredIdentity],
+        key: Option<&CipherKey>,
+    ) -> Result<(), KeystoreError> {
+        identities.iter().try_for_each(|identity| {
+            let name = format!("{}{SUFFIX}", identity.info.node_id);
+            files::write(&self.dir, &name, &identity.key, identity.info.label.as_deref(), key)
+        })
+    }
+}

@@ -1,0 +1,144 @@
+//! The books: one sum for each day, account, machine and model. The charge for an answer is written
+//! together with its envelope, and only if that is new. So it costs no flush of its own, and whoever dies when, an
+//! answer is paid exactly once.
+
+use std::collections::BTreeMap;
+
+use bizra_domain::ledger::{
+    ALL_TIME, Budgets, DAYS_KEPT, LOCAL, OWNER, Posting, Usage, UsageReceipt, day_of,
+    member_account,
+};
+use bizra_proof::identity::PublicKey;
+use redb::{ReadableTable, WriteTransaction};
+
+use super::rows::{end_of, parse};
+use super::writer::Op;
+use super::{RowBatch, RowTable, Store, StoreError, log, unless_absent};
+
+fn day_key(day: u32) -> String {
+    format!("day/{day:010}/")
+}
+
+fn posting_key(day: u32, account: &str, machine: &str, model: &str) -> String {
+    format!("{}{account}/{machine}/{model}", day_key(day))
+}
+
+fn receipt_key(provider: PublicKey, consumer: PublicKey) -> String {
+    format!("receipt/{provider}/{consumer}")
+}
+
+/// Adds up those of the same key.
+fn sums(postings: impl Iterator<Item = Posting>) -> BTreeMap<String, Posting> {
+    let mut sums = BTreeMap::<String, Posting>::new();
+    for it in postings {
+        let key = posting_key(it.day, &it.account, &it.machine, &it.model);
+        sums.entry(key).and_modify(|sum| sum.usage += it.usage).or_insert(it);
+    }
+    sums
+}
+
+/// Books debits with their credits.
+pub(super) fn post(write: &WriteTransaction, debits: &[&Posting]) -> Result<(), redb::Error> {
+    let Some(first) = debits.first() else { return Ok(()) };
+    let sums = sums(debits.iter().flat_map(|debit| debit.entries()));
+    let mut table = write.open_table(RowTable::Ledger.definition())?;
+    let mut has_grown = false;
+    for (key, mut sum) in sums {
+        match table.get(key.as_str())? {
+            Some(before) => sum.usage += parse::<Posting>(&key, before.value())?.usage,
+            None => has_grown = true,
+        }
+        table.insert(key.as_str(), serde_json::to_vec(&sum).unwrap_or_default().as_slice())?;
+    }
+    // Only the month before those that are kept: a clock that is years ahead for a moment takes nothing.
+    if has_grown && first.day > DAYS_KEPT + 31 {
+        let (from, to) = (day_key(first.day - DAYS_KEPT - 31), day_key(first.day - DAYS_KEPT));
+        table.retain_in(from.as_str()..to.as_str(), |_, _| false)?;
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Books work that has no envelope. It is on its way when this returns, and on disk when the future ends.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub fn charge(&self, debit: Posting) -> impl Future<Output = Result<(), StoreError>> + use<> {
+        let queued = self.enqueue(Op::Charge(debit));
+        async { queued?.await.map_err(|_| StoreError::Closed)?.map(drop) }
+    }
+
+    /// The keys, and what is spent today. Reads the disk, as do the next three.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn budgets(&self, now_ms: i64) -> Result<Budgets, StoreError> {
+        Ok(Budgets::new(self.rows(RowTable::Keys, "")?, &self.postings(day_of(now_ms))?, now_ms))
+    }
+
+    /// The sums of one day.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn postings(&self, day: u32) -> Result<Vec<Posting>, StoreError> {
+        self.sums_below(day, &day_key(day))
+    }
+
+    /// The sums of a day whose keys begin with `prefix`, with what is only in the write-ahead log.
+    fn sums_below(&self, day: u32, prefix: &str) -> Result<Vec<Posting>, StoreError> {
+        // Before the tables: what has left the log by then is in them.
+        let mut ahead = Vec::new();
+        for record in self.shared.unapplied().iter() {
+            let entries = record.debit.iter().filter(|it| day == it.day || day == ALL_TIME);
+            ahead.extend(entries.flat_map(Posting::entries).map(|it| (record.number, it)));
+        }
+        self.read(|read| {
+            let size = log::size(read)?;
+            let unapplied = ahead.into_iter().filter(|(number, _)| *number >= size);
+            let mut all: Vec<Posting> = unapplied.map(|(_, it)| it).collect();
+            if let Some(table) = unless_absent(read.open_table(RowTable::Ledger.definition()))? {
+                for row in table.range(prefix..end_of(prefix).as_str())? {
+                    let (key, json) = row?;
+                    all.push(parse(key.value(), json.value())?);
+                }
+            }
+            let sums = sums(all.into_iter()).into_iter();
+            Ok(sums.filter(|(key, _)| key.starts_with(prefix)).map(|(_, sum)| sum).collect())
+        })
+    }
+
+    /// What this node has given to a member and has taken from it, by its own books.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn given_and_taken(&self, member: PublicKey) -> Result<(Usage, Usage), StoreError> {
+        let member = member_account(member.node_id());
+        let total = |account: &str, machine: &str| {
+            let sums = self.sums_below(ALL_TIME, &posting_key(ALL_TIME, account, machine, ""));
+            sums.map(|sums| sums.first().map(|it| it.usage).unwrap_or_default())
+        };
+        Ok((total(&member, LOCAL)?, total(OWNER, &member)?))
+    }
+
+    /// The last receipt that these two signed.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn receipt(
+        &self,
+        provider: PublicKey,
+        consumer: PublicKey,
+    ) -> Result<Option<UsageReceipt>, StoreError> {
+        self.row(RowTable::Ledger, &receipt_key(provider, consumer))
+    }
+
+    /// Keeps a receipt in the place of the last one.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn keep_receipt(&self, receipt: &UsageReceipt) -> Result<(), StoreError> {
+        let mut batch = RowBatch::default();
+        batch.put(RowTable::Ledger, receipt_key(receipt.provider, receipt.consumer), receipt);
+        self.write_rows(batch).await
+    }
+}

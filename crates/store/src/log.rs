@@ -1,0 +1,432 @@
+//! Tables of the envelope log. Nothing here changes an entry. Where the configuration limits the log,
+//! the oldest envelopes are removed; their heads stay, so that the node still says what it made.
+//!
+//! Envelopes are alike: the same names, the same gates. So each is compressed after a text that has what
+//! they share, which makes it a quarter of what it was.
+
+use std::cell::RefCell;
+use std::io::{self, Read};
+
+use bizra_os::clock;
+use bizra_proof::envelope::{
+    ENVELOPE_BYTES_MAX, EnvelopeHead, EnvelopeId, LogRange, LogRetention, SealedEnvelope,
+};
+use bizra_proof::tlog::{Hash, UNKNOWN_ENTRY, entry_of};
+use flate2::bufread::ZlibDecoder;
+use flate2::{Compress, Compression, Decompress, FlushCompress, Status};
+use redb::{
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
+    WriteTransaction,
+};
+
+use super::copy::TableCopier;
+use super::tree::TreeTable;
+use super::{Appended, BATCH_BYTES_MAX, BATCH_MAX, durable, unless_absent, wal};
+
+/// Number of an entry, in the order in which they were made, to when it was logged by the [`LogClock`]
+/// (milliseconds since the Unix epoch, big-endian) and the compressed JSON of its envelope. The first format had
+/// another table of this name, so that versions which know only that one refuse this one.
+const ENVELOPES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("envelopes");
+/// Envelope id to its number and its head, so that neither listing nor recognising a parent reads payloads.
+const HEADS: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeHead::BYTES])> =
+    TableDefinition::new("log_heads");
+/// Time and envelope id.
+const TIMES: TableDefinition<'_, (i64, &[u8; 16]), ()> = TableDefinition::new("envelope_times");
+/// The size of the log.
+const STATE: TableDefinition<'_, &str, u64> = TableDefinition::new("log_state");
+const BYTES: &str = "bytes";
+
+/// What an entry takes beside its envelope: its head, its place in both indexes, and unused room.
+const HEAD_BYTES: u64 = 256;
+
+/// Entries removed in one transaction: more than it can add, and so few that a smaller limit does not make it a long one.
+const PRUNED_MAX: usize = wal::RECORDS_MAX + 2 * BATCH_MAX;
+
+/// The log's tables, open for writing.
+pub(super) struct LogTables<'t> {
+    envelopes: redb::Table<'t, u64, &'static [u8]>,
+    heads: redb::Table<'t, &'static [u8; 16], (u64, &'static [u8; EnvelopeHead::BYTES])>,
+    times: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
+    state: redb::Table<'t, &'static str, u64>,
+    tree: TreeTable<'t>,
+}
+
+impl<'t> LogTables<'t> {
+    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self {
+            envelopes: write.open_table(ENVELOPES)?,
+            heads: write.open_table(HEADS)?,
+            times: write.open_table(TIMES)?,
+            state: write.open_table(STATE)?,
+            tree: TreeTable::open(write)?,
+        })
+    }
+
+    /// Adds an envelope, and its entry to the transparency log, unless its id is there. Its age counts from
+    /// `logged_ms`, whatever its own date.
+    pub(super) fn append(
+        &mut self,
+        head: &EnvelopeHead,
+        entry: &Hash,
+        json: &[u8],
+        logged_ms: i64,
+    ) -> Result<Appended, redb::Error> {
+        let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
+        if let Some(number) = existing {
+            let entry = self.envelopes.get(number)?;
+            let json = entry.map(|entry| unpacked(entry.value())).transpose()?;
+            return Ok(Appended::Existing(json));
+        }
+        self.push([(head, entry, packed(logged_ms, json)?.as_slice())])?;
+        Ok(Appended::New)
+    }
+
+    /// Adds [`packed`] envelopes whose ids are not there.
+    pub(super) fn push<'a>(
+        &mut self,
+        rows: impl IntoIterator<Item = (&'a EnvelopeHead, &'a Hash, &'a [u8])>,
+    ) -> Result<(), redb::Error> {
+        let mut bytes = self.bytes()?;
+        for (number, (head, entry, packed)) in (self.size()?..).zip(rows) {
+            self.envelopes.insert(number, packed)?;
+            self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
+            self.times.insert((head.at_ms, &head.id.0), ())?;
+            self.tree.push(number, entry)?;
+            bytes += packed.len() as u64 + HEAD_BYTES;
+        }
+        self.state.insert(BYTES, bytes)?;
+        Ok(())
+    }
+
+    /// As [`size`].
+    pub(super) fn size(&self) -> Result<u64, redb::Error> {
+        next_number(&self.envelopes)
+    }
+
+    fn bytes(&self) -> Result<u64, redb::Error> {
+        Ok(self.state.get(BYTES)?.map_or(0, |bytes| bytes.value()))
+    }
+
+    /// Removes the oldest envelopes as long as there are more, or older ones, than there may be. Their heads
+    /// stay.
+    pub(super) fn prune(
+        &mut self,
+        retention: LogRetention,
+        now_ms: i64,
+    ) -> Result<(), redb::Error> {
+        let since_ms = retention.age_ms_max.map_or(i64::MIN, |age| now_ms.saturating_sub(age));
+        let bytes_max = retention.bytes_max.unwrap_or(u64::MAX);
+        let mut bytes = self.bytes()?;
+        let last = self.envelopes.last()?.map(|(number, _)| number.value());
+        for _ in 0..PRUNED_MAX {
+            let first = self.envelopes.first()?.map(|(number, entry)| {
+                (number.value(), time_of(entry.value()), entry.value().len())
+            });
+            let Some((number, logged_ms, entry_bytes)) =
+                first.filter(|first| Some(first.0) != last)
+            else {
+                break;
+            };
+            if bytes <= bytes_max && logged_ms >= since_ms {
+                break;
+            }
+            self.envelopes.remove(number)?;
+            bytes = bytes.saturating_sub(entry_bytes as u64 + HEAD_BYTES);
+            self.state.insert(BYTES, bytes)?;
+        }
+        Ok(())
+    }
+}
+
+/// The newest entry is never removed, so no number comes twice.
+fn next_number(envelopes: &impl ReadableTable<u64, &'static [u8]>) -> Result<u64, redb::Error> {
+    Ok(envelopes.last()?.map_or(0, |(number, _)| number.value() + 1))
+}
+
+/// How many envelopes were ever put into the tables.
+pub(super) fn size(read: &ReadTransaction) -> Result<u64, redb::Error> {
+    unless_absent(read.open_table(ENVELOPES))?.map_or(Ok(0), |table| next_number(&table))
+}
+
+/// Bytes before the compressed JSON of an entry.
+const TIME_BYTES: usize = 8;
+
+fn time_of(entry: &[u8]) -> i64 {
+    entry.first_chunk().map_or(i64::MIN, |time| i64::from_be_bytes(*time))
+}
+
+/// What envelopes have in common. Entries can only be read with the text that they were written with, so it
+/// never changes; a better one would be another format.
+const COMMON: &[u8] = include_bytes!("common.txt");
+
+/// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) with [`COMMON`] as its dictionary.
+pub(super) fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
+    thread_local! {
+        /// Making one takes as long as using it.
+        static DEFLATE: RefCell<Compress> = Compress::new(Compression::new(3), false).into();
+    }
+    DEFLATE.with_borrow_mut(|deflate| {
+        deflate.reset();
+        deflate.set_dictionary(COMMON)?;
+        let mut entry = logged_ms.to_be_bytes().to_vec();
+        loop {
+            entry.reserve(json.len() / 4 + 64);
+            let rest = &json[deflate.total_in() as usize..];
+            if deflate.compress_vec(rest, &mut entry, FlushCompress::Finish)? == Status::StreamEnd {
+                return Ok(entry);
+            }
+        }
+    })
+}
+
+pub(super) fn unpacked(entry: &[u8]) -> io::Result<Vec<u8>> {
+    let mut inflate = Decompress::new(false);
+    inflate.set_dictionary(COMMON)?;
+    let packed = entry.get(TIME_BYTES..).unwrap_or_default();
+    let decoder = ZlibDecoder::new_with_decompress(packed, inflate);
+    let mut json = Vec::new();
+    decoder.take((COMMON.len() + ENVELOPE_BYTES_MAX) as u64).read_to_end(&mut json)?;
+    Ok(json)
+}
+
+/// When the newest entry was logged.
+pub(super) fn newest_logged_ms(db: &Database) -> Result<Option<i64>, redb::Error> {
+    let Some(entries) = unless_absent(db.begin_read()?.open_table(ENVELOPES))? else {
+        return Ok(None);
+    };
+    Ok(entries.last()?.map(|(_, entry)| time_of(entry.value())))
+}
+
+pub(super) fn find(read: &ReadTransaction, id: EnvelopeId) -> Result<Option<Vec<u8>>, redb::Error> {
+    let Some(heads) = unless_absent(read.open_table(HEADS))? else { return Ok(None) };
+    let Some(number) = heads.get(&id.0)?.map(|row| row.value().0) else { return Ok(None) };
+    let entry = read.open_table(ENVELOPES)?.get(number)?;
+    Ok(entry.map(|entry| unpacked(entry.value())).transpose()?)
+}
+
+pub(super) fn head(
+    read: &ReadTransaction,
+    id: EnvelopeId,
+) -> Result<Option<EnvelopeHead>, redb::Error> {
+    let Some(table) = unless_absent(read.open_table(HEADS))? else { return Ok(None) };
+    Ok(table.get(&id.0)?.map(|row| EnvelopeHead::from_bytes(id, row.value().1)))
+}
+
+/// The number of an envelope, which is its place in the transparency log.
+pub(super) fn number(read: &ReadTransaction, id: EnvelopeId) -> Result<Option<u64>, redb::Error> {
+    let Some(table) = unless_absent(read.open_table(HEADS))? else { return Ok(None) };
+    Ok(table.get(&id.0)?.map(|row| row.value().0))
+}
+
+pub(super) fn newest(read: &ReadTransaction) -> Result<Option<EnvelopeHead>, redb::Error> {
+    let newest = LogRange { limit: 1, since_ms: i64::MIN, after: None };
+    Ok(page(read, &newest)?.into_iter().next())
+}
+
+pub(super) fn page(
+    read: &ReadTransaction,
+    page: &LogRange,
+) -> Result<Vec<EnvelopeHead>, redb::Error> {
+    let Some(times) = unless_absent(read.open_table(TIMES))? else { return Ok(Vec::new()) };
+    let end = match page.after {
+        None => (i64::MAX, [0xff; 16]),
+        Some(after) => match head(read, after)? {
+            Some(head) => (head.at_ms, after.0),
+            None => return Ok(Vec::new()),
+        },
+    };
+    if page.since_ms > end.0 {
+        return Ok(Vec::new());
+    }
+    let mut heads = Vec::new();
+    for entry in times.range((page.since_ms, &[0; 16])..(end.0, &end.1))?.rev().take(page.limit) {
+        let (key, ()) = entry.map(|(key, _)| (key, ()))?;
+        let id = EnvelopeId(*key.value().1);
+        heads.extend(head(read, id)?);
+    }
+    Ok(heads)
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(ENVELOPES)?;
+    tables.copy(HEADS)?;
+    tables.copy(TIMES)?;
+    tables.copy(STATE)
+}
+
+/// The log of the first format: envelope id to JSON, as it was.
+const FIRST: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes");
+/// The same while it is moved.
+const MOVING: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes_1");
+/// Its heads, which are made anew.
+const FIRST_HEADS: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeHead::BYTES]> =
+    TableDefinition::new("envelope_heads");
+
+/// Moves the log of the first format to today's tables, in transactions of bounded size. If it is cut
+/// off, the rest is moved next time.
+///
+/// # Errors
+/// The store's, or which entry is damaged.
+pub(super) fn upgrade(db: &Database) -> Result<(), String> {
+    let text = |error: redb::Error| error.to_string();
+    begin_upgrade(db).map_err(text)?;
+    let order = unmoved(db).map_err(text)??;
+    if !order.is_empty() {
+        tracing::info!(envelopes = order.len(), "the log gets its new form, once");
+    }
+    let mut order = order.as_slice();
+    while !order.is_empty() {
+        let moved = move_some(db, order).map_err(text)??;
+        order = &order[moved..];
+    }
+    let finish = || -> Result<(), redb::Error> {
+        let write = durable(db)?;
+        write.delete_table(MOVING)?;
+        write.delete_table(FIRST_HEADS)?;
+        Ok(write.commit()?)
+    };
+    finish().map_err(text)
+}
+
+/// Gives the old table another name, since the new one has its own.
+fn begin_upgrade(db: &Database) -> Result<(), redb::Error> {
+    match db.begin_read()?.open_table(FIRST) {
+        Ok(_) => {}
+        Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
+            return Ok(());
+        }
+        Err(error) => return Err(error.into()),
+    }
+    let write = durable(db)?;
+    write.rename_table(FIRST, MOVING)?;
+    Ok(write.commit()?)
+}
+
+type Unmoved = Result<Vec<(i64, EnvelopeId)>, String>;
+
+/// What is in the old table, in the order in which it was made.
+fn unmoved(db: &Database) -> Result<Unmoved, redb::Error> {
+    let read = db.begin_read()?;
+    let Some(table) = unless_absent(read.open_table(MOVING))? else { return Ok(Ok(Vec::new())) };
+    let mut order = Vec::new();
+    for entry in table.iter()? {
+        let (key, json) = entry?;
+        match head_of(EnvelopeId(*key.value()), json.value()) {
+            Ok(head) => order.push((head.at_ms, head.id)),
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    order.sort_unstable();
+    Ok(Ok(order))
+}
+
+fn head_of(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeHead, String> {
+    match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.head) {
+        Ok(head) if head.id == id => Ok(head),
+        Ok(head) => Err(format!("log entry {id} holds envelope {}", head.id)),
+        Err(error) => Err(format!("log entry {id} is damaged: {error}")),
+    }
+}
+
+/// Moves the first of these, as many as one transaction takes, and tells how many those were.
+fn move_some(
+    db: &Database,
+    order: &[(i64, EnvelopeId)],
+) -> Result<Result<usize, String>, redb::Error> {
+    let write = durable(db)?;
+    let (mut moved, mut bytes, now_ms) = (0, 0, clock::now_ms());
+    {
+        let (mut from, mut to) = (write.open_table(MOVING)?, LogTables::open(&write)?);
+        for (_, id) in order.iter().take(BATCH_MAX) {
+            if bytes > BATCH_BYTES_MAX {
+                break;
+            }
+            moved += 1;
+            let Some(json) = from.remove(&id.0)?.map(|json| json.value().to_vec()) else {
+                continue;
+            };
+            bytes += json.len();
+            match head_of(*id, &json).and_then(|head| Ok((head, entry(&json)?))) {
+                Ok((head, entry)) => _ = to.append(&head, &entry, &json, head.at_ms.min(now_ms))?,
+                Err(error) => return Ok(Err(error)),
+            }
+        }
+    }
+    write.commit()?;
+    Ok(Ok(moved))
+}
+
+fn entry(json: &[u8]) -> Result<Hash, String> {
+    let sealed = SealedEnvelope::from_trusted_bytes(json)?;
+    entry_of(&sealed.to_value()).map_err(|error| error.to_string())
+}
+
+/// Entries of the transparency log that one transaction of [`grow_tree`] makes.
+const GROWN_MAX: usize = 4096;
+
+/// Gives a log of the second format its transparency log, in transactions of bounded size. If it is cut off,
+/// it goes on next time. Of envelopes that were removed before nothing is left to be proven; each has an
+/// [`UNKNOWN_ENTRY`].
+///
+/// # Errors
+/// The store's, or which entry is damaged.
+pub(super) fn grow_tree(db: &Database) -> Result<(), String> {
+    let text = |error: redb::Error| error.to_string();
+    while grow_some(db).map_err(text)?? {}
+    Ok(())
+}
+
+/// Whether there is more to do.
+fn grow_some(db: &Database) -> Result<Result<bool, String>, redb::Error> {
+    let write = durable(db)?;
+    {
+        let mut log = LogTables::open(&write)?;
+        let first = log.tree.size()?;
+        let end = log.size()?;
+        if first >= end {
+            return Ok(Ok(false));
+        }
+        tracing::info!(first, end, "the envelopes get their transparency log, once");
+        for number in (first..end).take(GROWN_MAX) {
+            let entry = match log.envelopes.get(number)? {
+                None => Ok(UNKNOWN_ENTRY),
+                Some(packed) => entry(&unpacked(packed.value())?),
+            };
+            match entry {
+                Ok(entry) => log.tree.push(number, &entry)?,
+                Err(error) => return Ok(Err(format!("log entry {number} is damaged: {error}"))),
+            }
+        }
+    }
+    write.commit()?;
+    Ok(Ok(true))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use flate2::write::DeflateEncoder;
+
+    use super::*;
+
+    #[test]
+    fn an_entry_is_read_whatever_was_packed_before_it() {
+        let mut noise = vec![0; 300_000];
+        getrandom::fill(&mut noise).unwrap();
+        for json in [COMMON, &noise, b"", &noise[..70], &COMMON.repeat(100), COMMON] {
+            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap(), json);
+        }
+    }
+
+    #[test]
+    fn an_entry_that_was_compressed_behind_the_common_text_is_read() {
+        let json = [&COMMON[100..900], b"and something of its own"].concat();
+        // As earlier versions wrote it.
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(COMMON).and_then(|()| encoder.flush()).unwrap();
+        *encoder.get_mut() = vec![0; TIME_BYTES];
+        encoder.write_all(&json).unwrap();
+        assert_eq!(unpacked(&encoder.finish().unwrap()).unwrap(), json);
+    }
+}

@@ -1,0 +1,291 @@
+//! Tables of proposals and decisions. A decision is one transaction: the record and its number. So
+//! numbers have no gap and none comes twice, whoever dies when.
+
+use bizra_domain::consensus::Decisions;
+use bizra_domain::federation::{ProposalBounds, ProposalId, ProposalRange, RecordedProposal};
+use bizra_domain::gossip::GossipMode;
+use bizra_proof::json;
+use redb::{
+    ReadTransaction, ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction,
+};
+
+use super::copy::TableCopier;
+use super::writer::{Op, WriteOutcome};
+use super::{Store, StoreError, unless_absent};
+
+type ProposalKey = &'static [u8; 32];
+type SourceKey = &'static [u8; 16];
+
+/// Proposal to its number, its source and its record.
+const PROPOSALS: TableDefinition<'_, ProposalKey, (u64, SourceKey, &[u8])> =
+    TableDefinition::new("proposals");
+/// Proposals by their number, in the order in which they came.
+const ORDER: TableDefinition<'_, u64, ProposalKey> = TableDefinition::new("proposal_order");
+/// The same by source.
+const SOURCES: TableDefinition<'_, (SourceKey, u64), ProposalKey> =
+    TableDefinition::new("proposal_sources");
+/// How many there are of each source.
+const COUNTS: TableDefinition<'_, SourceKey, u64> = TableDefinition::new("proposal_source_counts");
+/// Decided patterns, with the last height that a decision about each has.
+const PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
+/// The last height and the last number.
+const CHAIN: TableDefinition<'_, &str, u64> = TableDefinition::new("decision_chain");
+const HEIGHT: &str = "height";
+const NUMBER: &str = "number";
+
+/// What became of a proposal that was to be kept.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ProposalKept {
+    /// It is kept.
+    New,
+    /// It was kept before; this is its record.
+    Existing(Box<RecordedProposal>),
+    /// This is the last height, and the decision has not the one after it.
+    Behind(u64),
+}
+
+/// A record as the writer takes it.
+#[derive(Debug)]
+pub(super) struct ProposalRow {
+    id: ProposalId,
+    source: [u8; 16],
+    pattern: String,
+    height: Option<u64>,
+    /// Whether its height is that of a block, which may hold several.
+    is_agreed: bool,
+    pub(super) json: Vec<u8>,
+}
+
+/// What became of a row, with the record that was in its place as it is kept.
+#[derive(Debug)]
+pub(super) enum Placed {
+    New,
+    Existing(Vec<u8>),
+    Behind(u64),
+}
+
+impl ProposalRow {
+    fn of(record: &RecordedProposal) -> Result<Self, StoreError> {
+        let json = record.to_bytes().map_err(|error| StoreError::Read(error.to_string()))?;
+        Ok(Self {
+            id: record.id(),
+            source: *record.proposal.source().as_bytes(),
+            pattern: record.proposal.pattern_id().to_owned(),
+            height: record.height(),
+            is_agreed: record.mode() == GossipMode::Federated,
+            json,
+        })
+    }
+}
+
+impl Store {
+    /// Keeps a proposal that is not kept yet, with what became of it, and lets the oldest ones go if
+    /// there are more than `bounds` allow. Answers when that is on disk.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn keep_proposal(
+        &self,
+        record: &RecordedProposal,
+        bounds: ProposalBounds,
+    ) -> Result<ProposalKept, StoreError> {
+        let op = Op::Keep { row: ProposalRow::of(record)?, bounds };
+        match self.submit(op).await? {
+            WriteOutcome::Placed(Placed::New) => Ok(ProposalKept::New),
+            WriteOutcome::Placed(Placed::Existing(json)) => {
+                Ok(ProposalKept::Existing(Box::new(read(&json)?)))
+            }
+            WriteOutcome::Placed(Placed::Behind(last)) => Ok(ProposalKept::Behind(last)),
+            _ => Err(StoreError::Closed),
+        }
+    }
+
+    /// Looks up a proposal. Reads the disk: not for a thread that must not wait.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`], also if what is kept is damaged.
+    pub fn find_proposal(&self, id: ProposalId) -> Result<Option<RecordedProposal>, StoreError> {
+        let found = self.read(|begun| find(begun, id))?;
+        found.map(|json| read(&json)).transpose()
+    }
+
+    /// Lists a page of the proposals, newest first. Reads the disk.
+    ///
+    /// # Errors
+    /// As [`Store::find_proposal`].
+    pub fn proposals(&self, page: &ProposalRange) -> Result<Vec<RecordedProposal>, StoreError> {
+        let found = self.read(|begun| list(begun, page))?;
+        found.iter().map(|json| read(json)).collect()
+    }
+
+    /// Tells how far the decisions are. Reads the disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn decisions(&self) -> Result<Decisions, StoreError> {
+        self.read(|begun| {
+            let chain = unless_absent(begun.open_table(CHAIN))?;
+            let height = match &chain {
+                Some(chain) => chain.get(HEIGHT)?.map(|height| height.value()),
+                None => None,
+            };
+            let patterns = unless_absent(begun.open_table(PATTERNS))?.map(|it| it.len());
+            Ok(Decisions {
+                height: height.unwrap_or(0),
+                patterns: patterns.transpose()?.unwrap_or(0),
+            })
+        })
+    }
+}
+
+fn read(json: &[u8]) -> Result<RecordedProposal, StoreError> {
+    let damaged = |error: String| StoreError::Read(format!("a proposal is damaged: {error}"));
+    let value = json::parse(json).map_err(|error| damaged(error.to_string()))?;
+    RecordedProposal::from_json(&value).map_err(|error| damaged(error.to_string()))
+}
+
+fn find(begun: &ReadTransaction, id: ProposalId) -> Result<Option<Vec<u8>>, redb::Error> {
+    let Some(table) = unless_absent(begun.open_table(PROPOSALS))? else { return Ok(None) };
+    Ok(table.get(&id.0)?.map(|found| found.value().2.to_vec()))
+}
+
+fn list(begun: &ReadTransaction, page: &ProposalRange) -> Result<Vec<Vec<u8>>, redb::Error> {
+    let Some(order) = unless_absent(begun.open_table(ORDER))? else { return Ok(Vec::new()) };
+    let Some(table) = unless_absent(begun.open_table(PROPOSALS))? else { return Ok(Vec::new()) };
+    let end = match page.after {
+        None => u64::MAX,
+        Some(after) => match table.get(&after.0)? {
+            Some(found) => found.value().0,
+            None => return Ok(Vec::new()),
+        },
+    };
+    let mut found = Vec::new();
+    for entry in order.range(..end)?.rev().take(page.limit) {
+        let id = *entry?.1.value();
+        found.extend(table.get(&id)?.map(|found| found.value().2.to_vec()));
+    }
+    Ok(found)
+}
+
+/// A proposal's number, source and record.
+type OrderedProposal = (u64, [u8; 16], Vec<u8>);
+
+/// The tables, open for writing.
+pub(super) struct Proposals<'t> {
+    proposals: redb::Table<'t, ProposalKey, (u64, SourceKey, &'static [u8])>,
+    order: redb::Table<'t, u64, ProposalKey>,
+    sources: redb::Table<'t, (SourceKey, u64), ProposalKey>,
+    counts: redb::Table<'t, SourceKey, u64>,
+    patterns: redb::Table<'t, &'static str, u64>,
+    chain: redb::Table<'t, &'static str, u64>,
+}
+
+impl<'t> Proposals<'t> {
+    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self {
+            proposals: write.open_table(PROPOSALS)?,
+            order: write.open_table(ORDER)?,
+            sources: write.open_table(SOURCES)?,
+            counts: write.open_table(COUNTS)?,
+            patterns: write.open_table(PATTERNS)?,
+            chain: write.open_table(CHAIN)?,
+        })
+    }
+
+    /// Adds a proposal, unless it is there.
+    pub(super) fn keep(
+        &mut self,
+        row: &ProposalRow,
+        bounds: ProposalBounds,
+    ) -> Result<Placed, redb::Error> {
+        if let Some((_, _, json)) = self.get(row.id)? {
+            // What a federation decides takes the place of what this node decided alone.
+            if !row.is_agreed || read(&json).is_ok_and(|it| it.mode() == GossipMode::Federated) {
+                return Ok(Placed::Existing(json));
+            }
+            self.remove(Some(row.id))?;
+        }
+        if let Some(height) = row.height.filter(|_| !row.is_agreed) {
+            let last = self.last(HEIGHT)?;
+            if height != last + 1 {
+                return Ok(Placed::Behind(last));
+            }
+            self.chain.insert(HEIGHT, height)?;
+        }
+        if let Some(height) = row.height {
+            self.patterns.insert(row.pattern.as_str(), height)?;
+        }
+        let number = self.last(NUMBER)? + 1;
+        self.chain.insert(NUMBER, number)?;
+        self.proposals.insert(&row.id.0, (number, &row.source, row.json.as_slice()))?;
+        self.order.insert(number, &row.id.0)?;
+        self.sources.insert((&row.source, number), &row.id.0)?;
+        let count = self.count(&row.source)? + 1;
+        self.counts.insert(&row.source, count)?;
+        // One goes for one that comes, so a loop is for bounds that have become narrower. Its own
+        // source comes first: nobody's proposals drive out those of others before their own.
+        while self.count(&row.source)? > bounds.per_source_max && self.evict_of(&row.source)? {}
+        while self.proposals.len()? > bounds.kept_max && self.evict()? {}
+        Ok(Placed::New)
+    }
+
+    fn get(&self, id: ProposalId) -> Result<Option<OrderedProposal>, redb::Error> {
+        Ok(self.proposals.get(&id.0)?.map(|found| {
+            let (number, source, json) = found.value();
+            (number, *source, json.to_vec())
+        }))
+    }
+
+    fn last(&self, name: &str) -> Result<u64, redb::Error> {
+        Ok(self.chain.get(name)?.map_or(0, |last| last.value()))
+    }
+
+    fn count(&self, source: &[u8; 16]) -> Result<u64, redb::Error> {
+        Ok(self.counts.get(source)?.map_or(0, |count| count.value()))
+    }
+
+    /// Lets the oldest go; tells whether there was one.
+    fn evict(&mut self) -> Result<bool, redb::Error> {
+        let oldest = self.order.first()?.map(|(_, id)| ProposalId(*id.value()));
+        self.remove(oldest)
+    }
+
+    /// The same among those of one source.
+    fn evict_of(&mut self, source: &[u8; 16]) -> Result<bool, redb::Error> {
+        let oldest = self.sources.range((source, 0)..=(source, u64::MAX))?.next().transpose()?;
+        let oldest = oldest.map(|(_, id)| ProposalId(*id.value()));
+        self.remove(oldest)
+    }
+
+    fn remove(&mut self, id: Option<ProposalId>) -> Result<bool, redb::Error> {
+        let Some(id) = id else { return Ok(false) };
+        let Some((number, source, json)) = self.get(id)? else { return Ok(false) };
+        self.proposals.remove(&id.0)?;
+        self.order.remove(number)?;
+        self.sources.remove((&source, number))?;
+        match self.count(&source)? {
+            0 | 1 => self.counts.remove(&source)?.map(drop),
+            more => self.counts.insert(&source, more - 1)?.map(drop),
+        };
+        // A later decision about the same pattern still speaks for it.
+        if let Ok(record) = read(&json)
+            && let Some(height) = record.height()
+        {
+            let pattern = record.proposal.pattern_id();
+            let last = self.patterns.get(pattern)?.map(|last| last.value());
+            if last == Some(height) {
+                self.patterns.remove(pattern)?;
+            }
+        }
+        Ok(true)
+    }
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(PROPOSALS)?;
+    tables.copy(ORDER)?;
+    tables.copy(SOURCES)?;
+    tables.copy(COUNTS)?;
+    tables.copy(PATTERNS)?;
+    tables.copy(CHAIN)
+}

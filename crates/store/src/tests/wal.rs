@@ -1,0 +1,256 @@
+//! The write-ahead log: what is only there is found, paid once, backed up, and never taken for another's.
+
+use bizra_domain::ledger::{LOCAL, OWNER, Usage};
+
+use super::super::*;
+use super::disk::Disk;
+use super::{ENTRY, head};
+
+const DAY: u32 = 20_000;
+
+fn id(number: u16) -> EnvelopeId {
+    EnvelopeId(u128::from(number).to_be_bytes())
+}
+
+fn json(number: u16) -> Vec<u8> {
+    format!("envelope {number}").into_bytes()
+}
+
+async fn append(store: &Store, number: u16) -> Result<Appended, StoreError> {
+    let (account, machine, model) = (OWNER.into(), LOCAL.into(), "model".into());
+    let usage = Usage { requests: 1, ..Usage::default() };
+    let debit = Posting { day: DAY, account, machine, model, usage };
+    store.append_envelope(head(id(number)), ENTRY, json(number), Some(debit)).await
+}
+
+fn paid(store: &Store) -> i64 {
+    let postings = store.postings(DAY).unwrap();
+    postings.iter().filter(|it| it.account == OWNER).map(|it| it.usage.requests).sum()
+}
+
+/// The log has the first `count` envelopes and no others, and each was paid once.
+#[track_caller]
+fn assert_has(store: &Store, count: u16) {
+    for number in 0..=count {
+        assert_eq!(store.find_envelope(id(number)), Ok((number < count).then(|| json(number))));
+    }
+    assert_eq!(paid(store), i64::from(count));
+    assert_eq!(store.checkpoint().unwrap().size, u64::from(count));
+}
+
+#[tokio::test]
+async fn an_envelope_takes_one_write_and_one_flush() {
+    let disk = Disk::default();
+    let store = disk.open();
+    disk.fail_after(2);
+    assert_eq!(append(&store, 0).await, Ok(Appended::New));
+    assert_has(&disk.after_power_cut().open(), 1);
+}
+
+#[tokio::test]
+async fn records_of_an_earlier_round_are_not_applied_again() {
+    let disk = Disk::default();
+    let store = disk.open();
+    for number in 0..9 {
+        append(&store, number).await.unwrap();
+        if number == 5 {
+            store.flush().await.unwrap();
+        }
+        let after = disk.after_power_cut();
+        let reopened = after.open();
+        assert_has(&reopened, number + 1);
+        assert_has(&after.after_power_cut().open(), number + 1);
+    }
+    assert_has(&store, 9);
+}
+
+#[tokio::test]
+async fn the_file_stays_small_when_nobody_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), 0).unwrap();
+    let mut noise = vec![0; 100_000];
+    for number in 0..30 {
+        getrandom::fill(&mut noise).unwrap();
+        store.append_envelope(head(id(number)), ENTRY, noise.clone(), None).await.unwrap();
+    }
+    let file = fs::metadata(dir.path().join("node.wal")).unwrap();
+    assert!(file.len() < 1_100_000, "{}", file.len());
+    assert_eq!(file.mode() & 0o777, 0o600);
+}
+
+#[tokio::test]
+async fn wherever_applying_fails_each_envelope_is_found_and_paid_once() {
+    for failing in 0..200 {
+        let disk = Disk::default();
+        let store = disk.open();
+        for number in 0..3 {
+            append(&store, number).await.unwrap();
+        }
+        disk.fail_after(failing);
+        if store.flush().await.is_ok() {
+            return;
+        }
+        assert_eq!(store.find_envelope(id(2)), Ok(Some(json(2))), "{failing}");
+        let size = store.checkpoint().map(|it| it.size);
+        assert!(matches!(size, Ok(3) | Err(_)), "it tells of less than there is: {size:?}");
+        assert_has(&disk.after_power_cut().open(), 3);
+    }
+    panic!("a transaction does not take hundreds of writes");
+}
+
+#[tokio::test]
+async fn a_transaction_that_failed_at_its_very_end_is_not_applied_twice() {
+    let mut stores = Vec::new();
+    for failing in 0..200 {
+        let disk = Disk::default();
+        let store = disk.open();
+        append(&store, 0).await.unwrap();
+        disk.fail_after(failing);
+        let is_done = store.flush().await.is_ok();
+        disk.recover();
+        if is_done {
+            break;
+        }
+        stores.push(store);
+    }
+    // They recover side by side, each within a second.
+    for store in stores {
+        while store.refusal().is_some() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        append(&store, 1).await.unwrap();
+        assert_has(&store, 2);
+    }
+}
+
+#[tokio::test]
+async fn a_backup_has_what_is_not_in_the_tables_yet() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let store = Store::open(dir.path(), 0).unwrap();
+    append(&store, 0).await.unwrap();
+    store.flush().await.unwrap();
+    append(&store, 1).await.unwrap();
+    snapshot(dir.path(), copy.path()).unwrap();
+    assert_has(&Store::open(copy.path(), 0).unwrap(), 2);
+}
+
+#[tokio::test]
+async fn the_file_of_another_store_is_ignored() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    drop(Store::open(dir.path(), 0).unwrap());
+    append(&Store::open(other.path(), 0).unwrap(), 0).await.unwrap();
+    assert!(fs::copy(other.path().join("node.wal"), dir.path().join("node.wal")).unwrap() > 0);
+    assert_has(&Store::open(dir.path(), 0).unwrap(), 0);
+}
+
+#[tokio::test]
+async fn nothing_is_lost_to_a_file_that_is_removed_or_cut_short() {
+    for damage in [fs::remove_file, |path| fs::write(path, "")] {
+        let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let store = Store::open(dir.path(), 0).unwrap();
+        append(&store, 0).await.unwrap();
+        damage(dir.path().join("node.wal")).unwrap();
+        append(&store, 1).await.unwrap();
+        append(&store, 2).await.unwrap();
+        snapshot(dir.path(), copy.path()).unwrap();
+        assert_has(&Store::open(copy.path(), 0).unwrap(), 3);
+        assert!(fs::metadata(dir.path().join("node.wal")).unwrap().len() > 100, "it is used again");
+    }
+}
+
+#[tokio::test]
+async fn a_store_whose_records_cannot_be_applied_opens_for_reading() {
+    let disk = Disk::default();
+    let store = disk.open();
+    append(&store, 0).await.unwrap();
+    // From the first number of operations that is enough to open the tables.
+    let opened = (0..200).find_map(|working| {
+        let after = disk.after_power_cut();
+        after.fail_after(working);
+        after.try_open(0).ok()
+    });
+    let opened = opened.unwrap();
+    // Unless a quiet second has put it into the tables before the cut.
+    assert!(opened.refusal().is_some() || store.shared.unapplied().is_empty());
+    assert_eq!(opened.find_envelope(id(0)), Ok(Some(json(0))));
+}
+
+#[tokio::test]
+async fn on_a_full_disk_the_records_stay_and_are_read() {
+    let disk = Disk::default();
+    disk.set_free(1000);
+    let store = disk.open_with_floor(1000);
+    append(&store, 0).await.unwrap();
+    disk.set_full(true);
+    let is_waiting = !store.shared.unapplied().is_empty();
+    drop(store);
+    let store = disk.open_with_floor(1000);
+    store.flush().await.unwrap();
+    // Unless a quiet second came before the disk was full.
+    assert_eq!(matches!(store.checkpoint(), Err(StoreError::DiskFull { .. })), is_waiting);
+    assert_eq!((store.find_envelope(id(0)), paid(&store)), (Ok(Some(json(0))), 1));
+    disk.set_full(false);
+    append(&store, 1).await.unwrap();
+    assert_has(&disk.after_power_cut().open(), 2);
+}
+
+#[test]
+fn a_backup_leaves_a_store_to_the_version_before() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    drop(Store::open(dir.path(), 0).unwrap());
+    let replace_format = |dir: &Path| {
+        let db = Database::open(dir.join(FILE)).unwrap();
+        let write = db.begin_write().unwrap();
+        let mut about =
+            write.open_table(redb::TableDefinition::<&str, &str>::new("about")).unwrap();
+        let before = about.insert("format", "3").unwrap().unwrap().value().to_owned();
+        drop(about);
+        write.commit().unwrap();
+        before
+    };
+    replace_format(dir.path());
+    repair(dir.path()).unwrap();
+    snapshot(dir.path(), copy.path()).unwrap();
+    assert_eq!([dir.path(), copy.path()].map(replace_format), ["3", "3"]);
+}
+
+#[tokio::test]
+async fn an_envelope_that_was_refused_does_not_come_back() {
+    let disk = Disk::default();
+    let store = disk.open();
+    // The record is written, and not flushed.
+    disk.fail_after(1);
+    append(&store, 0).await.unwrap_err();
+    disk.recover();
+    while store.refusal().is_some() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    drop(store);
+    assert_has(&disk.open(), 0);
+}
+
+#[tokio::test]
+async fn reading_the_books_takes_no_transaction() {
+    let disk = Disk::default();
+    let store = disk.open();
+    append(&store, 0).await.unwrap();
+    store.flush().await.unwrap();
+    append(&store, 1).await.unwrap();
+    disk.fail_after(0);
+    assert_eq!(paid(&store), 2);
+}
+
+#[tokio::test]
+async fn a_transaction_prunes_as_much_as_it_adds() {
+    let store = Disk::default().open();
+    store.limit_log(LogRetention { age_ms_max: None, bytes_max: Some(1) });
+    append(&store, 0).await.unwrap();
+    store.flush().await.unwrap();
+    // The last one finds the write-ahead log full, unless a quiet second has emptied it.
+    for number in 1..=513 {
+        append(&store, number).await.unwrap();
+    }
+    if store.shared.unapplied().is_empty() {
+        assert_eq!(store.find_envelope(id(512)), Ok(None));
+    }
+}

@@ -1,0 +1,177 @@
+//! The transparency log of the envelopes made here. Its entries are written in the transaction of their
+//! envelopes, in the same order, and are never removed.
+//!
+//! What is signed of it must never be contradicted. A node signs only what is on disk, so a crash takes
+//! nothing back. A copy of a store may be older than the store, or live beside it: it goes on as another log,
+//! whose name is drawn when the copy is first opened.
+
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::tlog::{
+    Checkpoint, Hash, InclusionProof, TILE_HASHES, Tile, Tree, UNKNOWN_ENTRY, full_root, leaf_hash,
+};
+use redb::{ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
+
+use super::copy::TableCopier;
+use super::{Store, StoreError, about, log, unless_absent};
+
+/// Level and place. At level 0 are the entries; at each further level, as in tiles, the hashes of 256
+/// neighbours below.
+const TREE: TableDefinition<'_, (u8, u64), &Hash> = TableDefinition::new("log_tree");
+
+/// The table, open for writing.
+pub(super) struct TreeTable<'t>(redb::Table<'t, (u8, u64), &'static Hash>);
+
+impl<'t> TreeTable<'t> {
+    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self(write.open_table(TREE)?))
+    }
+
+    pub(super) fn size(&self) -> Result<u64, redb::Error> {
+        size(&self.0)
+    }
+
+    /// Adds an entry at the end, which is `index`.
+    pub(super) fn push(&mut self, index: u64, entry: &Hash) -> Result<(), redb::Error> {
+        self.0.insert((0, index), entry)?;
+        let (mut level, mut count) = (0, index + 1);
+        while count.is_multiple_of(TILE_HASHES) {
+            count /= TILE_HASHES;
+            let tile = Tile { level, index: count - 1, width: TILE_HASHES };
+            let hash = full_root(hashes(&self.0, tile)?);
+            level += 1;
+            self.0.insert((level, count - 1), &hash)?;
+        }
+        Ok(())
+    }
+}
+
+fn size(table: &impl ReadableTable<(u8, u64), &'static Hash>) -> Result<u64, redb::Error> {
+    let last = table.range((0_u8, 0_u64)..(1, 0))?.next_back().transpose()?;
+    Ok(last.map_or(0, |(key, _)| key.value().1 + 1))
+}
+
+/// What the table has of a tile: of level 0 the entries themselves.
+fn rows(
+    table: &impl ReadableTable<(u8, u64), &'static Hash>,
+    tile: Tile,
+) -> Result<Vec<Hash>, redb::Error> {
+    let first = tile.index * TILE_HASHES;
+    let rows = table.range((tile.level, first)..(tile.level, first + tile.width))?;
+    rows.map(|row| Ok(*row?.1.value())).collect()
+}
+
+fn hashes(
+    table: &impl ReadableTable<(u8, u64), &'static Hash>,
+    tile: Tile,
+) -> Result<Vec<Hash>, redb::Error> {
+    let mut hashes = rows(table, tile)?;
+    if tile.level == 0 {
+        hashes.iter_mut().for_each(|entry| *entry = leaf_hash(entry));
+    }
+    Ok(hashes)
+}
+
+fn checkpoint(
+    read: &ReadTransaction,
+    table: &impl ReadableTable<(u8, u64), &'static Hash>,
+) -> Result<Checkpoint, redb::Error> {
+    let size = size(table)?;
+    let root = Tree::new(size, |tile| hashes(table, tile)).root()?;
+    Ok(Checkpoint { log: about::log(read)?, size, root })
+}
+
+impl Store {
+    /// What the transparency log holds now, all of it on disk. Reads the disk.
+    ///
+    /// # Errors
+    /// As [`Store::page`].
+    pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {
+        self.read_all(|read| match unless_absent(read.open_table(TREE))? {
+            Some(table) => checkpoint(read, &table),
+            None => {
+                let Ok(root) = Tree::new(0, |_| Ok::<_, std::convert::Infallible>(vec![])).root();
+                Ok(Checkpoint { log: about::log(read)?, size: 0, root })
+            }
+        })
+    }
+
+    /// The hashes of a tile, or the entries that it has the hashes of; `None` if the log does not reach so
+    /// far. Reads the disk.
+    ///
+    /// # Errors
+    /// As [`Store::page`].
+    pub fn tile(&self, tile: Tile, are_entries: bool) -> Result<Option<Vec<Hash>>, StoreError> {
+        let find = |read: &ReadTransaction| {
+            let Some(table) = unless_absent(read.open_table(TREE))? else { return Ok(None) };
+            let is_there = Tile::of(size(&table)?, tile.level, tile.index)
+                .is_some_and(|now| tile.width <= now.width);
+            if !is_there {
+                return Ok(None);
+            }
+            Ok(Some(if are_entries { rows(&table, tile)? } else { hashes(&table, tile)? }))
+        };
+        match self.read(find)? {
+            None => self.read_all(find),
+            found => Ok(found),
+        }
+    }
+
+    /// Proves that the `new` entries of a checkpoint begin with the first `old`. Reads the disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn consistency(&self, old: u64, new: u64) -> Result<Vec<Hash>, StoreError> {
+        self.read(|read| {
+            let Some(table) = unless_absent(read.open_table(TREE))? else { return Ok(Vec::new()) };
+            Tree::new(new, |tile| hashes(&table, tile)).consistency(old)
+        })
+    }
+
+    /// Proves an entry under the last checkpoint that witnesses cosigned; `None` if that does not cover it. Reads the
+    /// disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn prove_witnessed(&self, index: u64) -> Result<Option<InclusionProof>, StoreError> {
+        let checkpoint = self.chain()?.witnessed.unwrap_or_default();
+        let Some(witnessed) = Checkpoint::of_note(&checkpoint).filter(|it| index < it.size) else {
+            return Ok(None);
+        };
+        self.read(|read| {
+            let table = read.open_table(TREE)?;
+            let mut tree = Tree::new(witnessed.size, |tile| hashes(&table, tile));
+            // A store that was put back may have gone on in another way.
+            let is_own = tree.root()? == witnessed.root;
+            Ok(is_own.then_some(InclusionProof {
+                index,
+                hashes: tree.inclusion(index)?,
+                checkpoint,
+            }))
+        })
+    }
+
+    /// The place of an envelope in the transparency log, the hashes beside its way up, and the checkpoint
+    /// that they lead to; `None` if it is not in the log. Reads the disk.
+    ///
+    /// # Errors
+    /// As [`Store::page`].
+    pub fn prove(
+        &self,
+        id: EnvelopeId,
+    ) -> Result<Option<(u64, Vec<Hash>, Checkpoint)>, StoreError> {
+        self.read_all(|read| {
+            let Some(index) = log::number(read, id)? else { return Ok(None) };
+            let table = read.open_table(TREE)?;
+            if table.get((0, index))?.is_none_or(|entry| *entry.value() == UNKNOWN_ENTRY) {
+                return Ok(None);
+            }
+            let checkpoint = checkpoint(read, &table)?;
+            let mut tree = Tree::new(checkpoint.size, |tile| hashes(&table, tile));
+            Ok(Some((index, tree.inclusion(index)?, checkpoint)))
+        })
+    }
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(TREE)
+}

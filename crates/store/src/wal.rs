@@ -1,0 +1,158 @@
+//! The write-ahead log: new envelopes that are on disk and not yet in the tables.
+//!
+//! A transaction writes a dozen pages and flushes twice; a record here is one write and one flush. The next
+//! transaction, whatever it is for, first moves all records into the tables, and the file is then written from its
+//! beginning again. It is never cut, so a flush has no new length to record.
+//!
+//! A record is its length (32 bits, big-endian), a BLAKE3 checksum of the log's name and the rest, and then:
+//! number, id, head, entry of the transparency log, length and JSON of the debit, packed envelope. The checksum
+//! ends the file at a torn record and refuses that of another store; the number tells what is left of earlier rounds.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use bizra_domain::ledger::Posting;
+use bizra_proof::envelope::{EnvelopeHead, EnvelopeId};
+use bizra_proof::tlog::Hash;
+use redb::{ReadTransaction, WriteTransaction};
+use tracing::warn;
+
+use super::log::{self, LogTables};
+use super::{about, ledger};
+
+/// Name of the file in the data directory.
+pub(super) const FILE: &str = "node.wal";
+
+/// Records that wait for a transaction. Moving so many takes some milliseconds, for which new ones wait.
+pub(super) const RECORDS_MAX: usize = 512;
+
+/// Bytes of the file.
+pub(super) const BYTES_MAX: usize = 1 << 20;
+
+/// A length and a checksum that no record has: nothing behind them is read.
+pub(super) const END: [u8; 36] = [0; 36];
+
+/// Makes the file in `data_dir` (mode 0600) unless it is there.
+pub(super) fn create(data_dir: &Path) -> io::Result<()> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(data_dir.join(FILE)).map(drop)
+}
+
+/// The bytes of the file; none if there is no file.
+pub(super) fn read(data_dir: &Path) -> io::Result<Vec<u8>> {
+    match fs::read(data_dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        read => read,
+    }
+}
+
+/// Writes and flushes. The file is opened each time, so that nothing goes to one that was removed; at the beginning
+/// of a round such a one is made anew.
+pub(super) fn write(data_dir: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let open = || OpenOptions::new().write(true).open(data_dir.join(FILE));
+    let file = match open() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && offset == 0 => {
+            create(data_dir)?;
+            File::open(data_dir)?.sync_all()?;
+            open()?
+        }
+        opened => opened?,
+    };
+    // Behind a hole no record is found.
+    if (&file).seek(SeekFrom::End(0))? < offset {
+        return Err(io::Error::other("another program cut it short"));
+    }
+    file.write_all_at(bytes, offset)?;
+    file.sync_data()
+}
+
+/// One envelope, with all that is written together with it.
+#[derive(Debug)]
+pub(super) struct WalRecord {
+    /// Its place in the log.
+    pub(super) number: u64,
+    pub(super) head: EnvelopeHead,
+    pub(super) entry: Hash,
+    pub(super) debit: Option<Posting>,
+    /// As [`log::packed`] makes it.
+    pub(super) packed: Vec<u8>,
+}
+
+impl WalRecord {
+    /// Adds the record to `out`, for the log of this name.
+    pub(super) fn encode(&self, log: &[u8; 16], out: &mut Vec<u8>) {
+        // Its fields are texts and numbers, which are always written.
+        let debit = serde_json::to_vec(&self.debit).unwrap_or_default();
+        let body = [
+            &self.number.to_be_bytes()[..],
+            &self.head.id.0,
+            &self.head.to_bytes(),
+            &self.entry,
+            &length(&debit),
+            &debit,
+            &self.packed,
+        ]
+        .concat();
+        out.extend_from_slice(&length(&body));
+        out.extend_from_slice(&checksum(log, &body));
+        out.extend_from_slice(&body);
+    }
+
+    /// Takes the first record off `bytes`; `None` if they begin with no whole record of this log.
+    fn decode(log: &[u8; 16], bytes: &mut &[u8]) -> Option<Self> {
+        let (length, sum) = (u32::from_be_bytes(take(bytes)?), take(bytes)?);
+        let body = &mut bytes.split_off(..length as usize).filter(|it| checksum(log, it) == sum)?;
+        let number = u64::from_be_bytes(take(body)?);
+        let head = EnvelopeHead::from_bytes(EnvelopeId(take(body)?), &take(body)?);
+        let (entry, length) = (take(body)?, u32::from_be_bytes(take(body)?));
+        let debit = serde_json::from_slice(body.split_off(..length as usize)?).ok()?;
+        Some(Self { number, head, entry, debit, packed: body.to_vec() })
+    }
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    bytes.split_off(..N)?.try_into().ok()
+}
+
+/// What is longer than this can say is longer than the file may be, and is not written.
+fn length(bytes: &[u8]) -> [u8; 4] {
+    u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
+}
+
+fn checksum(log: &[u8; 16], body: &[u8]) -> [u8; 32] {
+    blake3::Hasher::new().update(log).update(body).finalize().into()
+}
+
+/// The records in the bytes of the file that go on where the tables end.
+pub(super) fn unapplied(
+    read: &ReadTransaction,
+    mut bytes: &[u8],
+) -> Result<Vec<WalRecord>, redb::Error> {
+    let (name, first) = (about::log(read)?, log::size(read)?);
+    let mut records = Vec::new();
+    while let Some(record) = WalRecord::decode(&name, &mut bytes) {
+        let next = first + records.len() as u64;
+        if record.number == next {
+            records.push(record);
+        } else if record.number > next {
+            let missing = record.number - next;
+            warn!(missing, "node.redb is older than {FILE}; the envelopes since then are lost");
+            break;
+        }
+    }
+    Ok(records)
+}
+
+/// Puts the envelopes into the tables, and their debits into the books; but not those that are there, from a
+/// transaction that reached the disk although it failed.
+pub(super) fn apply(write: &WriteTransaction, records: &[WalRecord]) -> Result<(), redb::Error> {
+    if records.is_empty() {
+        return Ok(());
+    }
+    let mut log = LogTables::open(write)?;
+    let size = log.size()?;
+    let records = &records[records.partition_point(|it| it.number < size)..];
+    log.push(records.iter().map(|it| (&it.head, &it.entry, it.packed.as_slice())))?;
+    ledger::post(write, &records.iter().filter_map(|it| it.debit.as_ref()).collect::<Vec<_>>())
+}

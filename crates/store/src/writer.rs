@@ -1,0 +1,596 @@
+//! The thread that writes, and that finds out whether anything can be written.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+
+use bizra_domain::federation::ProposalBounds;
+use bizra_domain::ledger::Posting;
+use bizra_domain::preference::{Selection, Subject};
+use bizra_gates::trust::SenderKey;
+use bizra_proof::envelope::{EnvelopeHead, LogClock, LogRetention};
+use bizra_proof::id::NodeId;
+use bizra_proof::replay::Nonce;
+use bizra_proof::tlog::Hash;
+use redb::{Database, ReadTransaction};
+use tokio::sync::oneshot;
+use tracing::{error, info, warn};
+
+use super::about::AboutTable;
+use super::log::LogTables;
+use super::patterns::{Mended, PatternBatch, PatternTables, Written};
+use super::preferences::{PreferenceTable, StoredObservation, Taken};
+use super::proposals::{Placed, ProposalRow, Proposals};
+use super::replay::ReplayTables;
+use super::reputations::{self, Punishment};
+use super::wal::{self, WalRecord};
+use super::{
+    Appended, BATCH_BYTES_MAX, BATCH_MAX, HEADER_BYTES, Medium, NonceRecorded, RowBatch, Shared,
+    StoreError, about, durable, federation, ledger, log,
+};
+
+/// Time between looks at the disk while nothing is to be written.
+const LOOK_PAUSE: Duration = Duration::from_secs(1);
+
+const MOVED: &str = "node.redb was moved or removed while the node runs; put it back, or stop the node and \
+                     restore a backup";
+const OVERWRITTEN: &str =
+    "another program wrote to node.redb while the node runs; stop the node and restore a backup";
+
+/// Time between looks for entries of the log that are too old.
+const PRUNE_PAUSE: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(super) enum Op {
+    Append {
+        head: EnvelopeHead,
+        entry: Hash,
+        json: Vec<u8>,
+        debit: Option<Box<Posting>>,
+    },
+    Charge(Posting),
+    Record {
+        nonce: Nonce,
+        content_hash: [u8; 32],
+        expires_ms: i64,
+        closed_until_ms: i64,
+    },
+    Punish(Punishment),
+    Forgive(SenderKey),
+    Keep {
+        row: ProposalRow,
+        bounds: ProposalBounds,
+    },
+    Prefer(Box<StoredObservation>),
+    Unprefer {
+        subject: Subject,
+        selection: Selection,
+    },
+    Patterns(PatternBatch),
+    MendPatterns,
+    /// The replay window begins anew after this time.
+    ForgetUntil(i64),
+    SetOwner(NodeId),
+    AcceptCopy,
+    PruneLog,
+    Federation(Vec<u8>),
+    Rows(RowBatch),
+    Flush,
+    /// The same for a reader on a thread, which cannot await its answer.
+    Apply(SyncSender<Result<(), StoreError>>),
+}
+
+#[derive(Debug)]
+pub(super) enum WriteOutcome {
+    Appended(Appended),
+    Recorded(NonceRecorded),
+    Punished,
+    Placed(Placed),
+    Preferred(Taken),
+    Patterns(Written),
+    Mended(Mended),
+    FederationKept,
+    Flushed,
+}
+
+#[derive(Debug)]
+pub(super) struct WriteJob {
+    pub(super) op: Op,
+    pub(super) reply: oneshot::Sender<Result<WriteOutcome, StoreError>>,
+    pub(super) _waiting: Waiting,
+}
+
+/// Counts an operation for as long as it waits or is being written.
+#[derive(Debug)]
+pub(super) struct Waiting(Arc<AtomicU64>);
+
+impl Waiting {
+    pub(super) fn new(count: &Arc<AtomicU64>) -> Self {
+        count.fetch_add(1, Ordering::Relaxed);
+        Self(Arc::clone(count))
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl WriteJob {
+    /// Who waited may have left; what is written is written.
+    fn answer(self, outcome: Result<WriteOutcome, StoreError>) {
+        match self.op {
+            Op::Apply(done) => _ = done.try_send(outcome.map(drop)),
+            _ => _ = self.reply.send(outcome),
+        }
+    }
+}
+
+/// What the thread knows.
+pub(super) struct Writer {
+    shared: Arc<Shared>,
+    medium: Medium,
+    /// Why nothing is written: a write failed, or the file is not the one that was written.
+    broken: Option<StoreError>,
+    /// The header of the file after the last transaction; unset after one that failed.
+    header: Option<[u8; HEADER_BYTES]>,
+    /// Where the next record of the write-ahead log goes.
+    wal_bytes: usize,
+    /// Whether a write to it failed, and may have left records that nobody was told of.
+    is_wal_doubtful: bool,
+    /// The time by which the log ages, and when it was last read.
+    log_clock: (LogClock, Instant),
+    /// When the disk was last looked at.
+    looked: Instant,
+    /// When the log was last looked through for what is too old.
+    pruned: Instant,
+}
+
+impl Writer {
+    pub(super) fn new(shared: Arc<Shared>, medium: Medium) -> Self {
+        let now = Instant::now();
+        let newest_ms = {
+            let db = shared.db.read().unwrap_or_else(PoisonError::into_inner);
+            db.as_ref().and_then(|db| log::newest_logged_ms(db).ok().flatten())
+        };
+        let log_clock = (LogClock::since(newest_ms), now);
+        let header = (medium.file)().ok().map(|file| file.header);
+        let mut writer = Self {
+            shared,
+            medium,
+            broken: None,
+            header,
+            wal_bytes: 0,
+            is_wal_doubtful: false,
+            log_clock,
+            looked: now,
+            pruned: now,
+        };
+        let envelopes = writer.shared.unapplied().len();
+        if envelopes > 0 {
+            info!(envelopes, "the store takes up what the last run left in {}", wal::FILE);
+            // Nothing is written over them.
+            writer.wal_bytes = wal::BYTES_MAX;
+        }
+        writer.apply_wal();
+        writer.read_clock();
+        writer.show();
+        writer
+    }
+
+    /// Writes what comes, until nobody is left to ask.
+    pub(super) fn run(&mut self, jobs: &Receiver<WriteJob>) {
+        loop {
+            match jobs.recv_timeout(LOOK_PAUSE) {
+                Ok(first) => self.take(first, jobs),
+                Err(RecvTimeoutError::Timeout) => {
+                    self.apply_wal();
+                    self.look();
+                }
+                Err(RecvTimeoutError::Disconnected) => return self.apply_wal(),
+            }
+        }
+    }
+
+    fn take(&mut self, first: WriteJob, jobs: &Receiver<WriteJob>) {
+        let mut bytes = size(&first.op);
+        let mut batch = vec![first];
+        while batch.len() < BATCH_MAX
+            && bytes < BATCH_BYTES_MAX
+            && let Ok(job) = jobs.try_recv()
+        {
+            bytes += size(&job.op);
+            batch.push(job);
+        }
+        if self.looked.elapsed() >= LOOK_PAUSE {
+            self.look();
+        }
+        if let Some(refused) = &self.broken {
+            return batch.into_iter().for_each(|job| job.answer(Err(refused.clone())));
+        }
+        let is_apply = |job: &WriteJob| matches!(job.op, Op::Apply(_));
+        if batch.iter().any(is_apply)
+            && let Err(full) = self.check_room()
+        {
+            batch.extract_if(.., |job| is_apply(job)).for_each(|job| job.answer(Err(full.clone())));
+        }
+        if bytes > 0 {
+            let refusal = self.show();
+            if let Some(full) = refusal {
+                let is_growth = |job: &WriteJob| match &job.op {
+                    Op::Append { .. } | Op::Keep { .. } | Op::Prefer(_) => true,
+                    Op::Patterns(batch) => batch.is_growth,
+                    _ => false,
+                };
+                let (refused, rest): (Vec<_>, _) = batch.into_iter().partition(is_growth);
+                refused.into_iter().for_each(|job| job.answer(Err(full.clone())));
+                batch = rest;
+            }
+        }
+        if batch.is_empty() {
+            return;
+        }
+        if self.write_ahead(&batch).is_some() {
+            let new = || Ok(WriteOutcome::Appended(Appended::New));
+            return batch.into_iter().for_each(|job| job.answer(new()));
+        }
+        match self.write(batch.iter().map(|job| &job.op)) {
+            Ok(outcomes) => {
+                for (job, outcome) in batch.into_iter().zip(outcomes) {
+                    job.answer(Ok(outcome));
+                }
+            }
+            Err(refused) => {
+                batch.into_iter().for_each(|job| job.answer(Err(refused.clone())));
+            }
+        }
+    }
+
+    /// Writes a batch of nothing but new envelopes to the write-ahead log. `None` if it is another batch, there is no
+    /// room, or anything fails: a transaction then does it, or finds out why not.
+    fn write_ahead(&mut self, batch: &[WriteJob]) -> Option<()> {
+        let appends = batch.iter().map(|job| match &job.op {
+            Op::Append { head, entry, json, debit } => Some((head, entry, json, debit)),
+            _ => None,
+        });
+        let appends = appends.collect::<Option<Vec<_>>>()?;
+        let mut ids: Vec<_> = self.shared.unapplied().iter().map(|it| it.head.id).collect();
+        let next = self.shared.unapplied().last().map(|it| it.number + 1);
+        // As if nothing could be compressed, so that nothing is compressed twice.
+        let bytes_max = self.wal_bytes + appends.iter().map(|it| it.2.len()).sum::<usize>();
+        if ids.len() + batch.len() > wal::RECORDS_MAX || bytes_max > wal::BYTES_MAX {
+            return None;
+        }
+        self.check_file().ok()?;
+        let look = |read: &ReadTransaction| {
+            for (head, ..) in &appends {
+                if ids.contains(&head.id) || log::number(read, head.id)?.is_some() {
+                    return Ok(None);
+                }
+                ids.push(head.id);
+            }
+            Ok(Some((about::log(read)?, next.map_or_else(|| log::size(read), Ok)?)))
+        };
+        // The library panics at some pages that it cannot read.
+        let (name, first) =
+            catch_unwind(AssertUnwindSafe(|| self.shared.read(look))).ok()?.ok()??;
+        let (now_ms, mut records, mut bytes) = (self.read_clock(), Vec::new(), Vec::new());
+        for (number, (head, entry, json, debit)) in (first..).zip(appends) {
+            let (debit, packed) = (debit.as_deref().cloned(), log::packed(now_ms, json).ok()?);
+            let record = WalRecord { number, head: *head, entry: *entry, debit, packed };
+            record.encode(&name, &mut bytes);
+            records.push(record);
+        }
+        if let Err(error) = (self.medium.write_wal)(self.wal_bytes as u64, &bytes) {
+            if !std::mem::replace(&mut self.is_wal_doubtful, true) {
+                warn!(%error, "{} takes no writes; envelopes go the slower way", wal::FILE);
+            }
+            return None;
+        }
+        self.wal_bytes += bytes.len();
+        self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).extend(records);
+        Some(())
+    }
+
+    /// Moves what the write-ahead log has into the tables. If that fails, it stays there, and the failure is known.
+    fn apply_wal(&mut self) {
+        if self.broken.is_none() && !self.shared.unapplied().is_empty() && self.check_room().is_ok()
+        {
+            let _ = self.write([&Op::Flush].into_iter());
+        }
+    }
+
+    /// Whether there is room to apply the write-ahead log. The floor keeps room for that; on a disk that is really full
+    /// it is not tried, because the library reads nothing more after a write that failed.
+    fn check_room(&self) -> Result<(), StoreError> {
+        self.medium.check_floor().or_else(|full| (self.medium.probe)().map_err(|_| full))
+    }
+
+    /// Looks at the disk, and does what is due without being asked.
+    fn look(&mut self) {
+        self.looked = Instant::now();
+        match self.broken {
+            Some(_) => self.recover(),
+            None => self.broken = self.check_file().err(),
+        }
+        self.read_clock();
+        self.show();
+        if self.shared.retention.get().is_some()
+            && self.broken.is_none()
+            && self.pruned.elapsed() >= PRUNE_PAUSE
+        {
+            self.pruned = Instant::now();
+            // That it failed is known from then on.
+            let _ = self.write([&Op::PruneLog].into_iter());
+        }
+    }
+
+    /// Lets everybody know why no envelope can be logged, if that is so.
+    fn show(&self) -> Option<StoreError> {
+        let refusal = match &self.broken {
+            Some(refusal) => Some(refusal.clone()),
+            None => self.medium.check_floor().err(),
+        };
+        let before = self.shared.refusal.load();
+        match (before.as_deref(), &refusal) {
+            (None, Some(refusal)) => error!(%refusal, "no envelope can be made"),
+            (Some(_), None) => info!("envelopes can be made again"),
+            _ => {}
+        }
+        if before.as_deref() != refusal.as_ref() {
+            self.shared.refusal.store(refusal.clone().map(Arc::new));
+        }
+        refusal
+    }
+
+    /// The time by which the log ages. What is wrong with the clock is known from then on.
+    fn read_clock(&mut self) -> i64 {
+        let (log_clock, read) = &mut self.log_clock;
+        let (clock_ms, passed) = ((self.medium.now_ms)(), read.elapsed());
+        *read = Instant::now();
+        let now_ms =
+            log_clock.advance(clock_ms, i64::try_from(passed.as_millis()).unwrap_or(i64::MAX));
+        let fault = log_clock.fault(clock_ms);
+        if self.shared.clock_fault.load().as_deref().copied() != fault {
+            if let Some(fault) = fault {
+                warn!(clock_ms, "{}", fault.as_str());
+            }
+            self.shared.clock_fault.store(fault.map(Arc::new));
+        }
+        now_ms
+    }
+
+    /// Whether the file is still the one that was written last.
+    fn check_file(&self) -> Result<(), StoreError> {
+        // That it cannot be read is found out by whoever needs it.
+        let Ok(file) = (self.medium.file)() else { return Err(StoreError::Lost(OVERWRITTEN)) };
+        if !file.is_in_place {
+            return Err(StoreError::Lost(MOVED));
+        }
+        match self.header {
+            Some(header) if header != file.header => Err(StoreError::Lost(OVERWRITTEN)),
+            _ => Ok(()),
+        }
+    }
+
+    fn write<'a>(
+        &mut self,
+        ops: impl Iterator<Item = &'a Op> + Clone,
+    ) -> Result<Vec<WriteOutcome>, StoreError> {
+        let written = self.check_file().and_then(|()| {
+            let written = self.commit(ops).map_err(StoreError::ReadOnly);
+            let file = (self.medium.file)().ok().filter(|_| written.is_ok());
+            self.header = file.as_ref().map(|file| file.header);
+            // What was removed meanwhile is on no disk.
+            if file.is_some_and(|file| !file.is_in_place) {
+                Err(StoreError::Lost(MOVED))
+            } else {
+                written
+            }
+        });
+        written.inspect_err(|refusal| {
+            self.broken = Some(refusal.clone());
+            self.looked = Instant::now();
+            self.show();
+        })
+    }
+
+    fn commit<'a>(
+        &mut self,
+        ops: impl Iterator<Item = &'a Op> + Clone,
+    ) -> Result<Vec<WriteOutcome>, String> {
+        let now_ms = self.read_clock();
+        let db = self.shared.db.read().unwrap_or_else(PoisonError::into_inner);
+        let retention = self.shared.retention.get();
+        let db = db.as_ref().ok_or("its file could not be opened again")?;
+        let applies = self.shared.unapplied().is_empty()
+            || ops.clone().any(|op| matches!(op, Op::Append { .. } | Op::Apply(_)))
+            || self.check_room().is_ok();
+        let write = || {
+            let unapplied = self.shared.unapplied();
+            write(db, if applies { &unapplied } else { &[] }, ops, retention.copied(), now_ms)
+        };
+        // The library panics at some pages that it cannot read.
+        let written = catch_unwind(AssertUnwindSafe(write)).map_err(|_| about::DAMAGED)?;
+        let outcomes = written.map_err(|error| error.to_string())?;
+        if !applies {
+            return Ok(outcomes);
+        }
+        self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).clear();
+        self.wal_bytes = 0;
+        self.is_wal_doubtful =
+            self.is_wal_doubtful && (self.medium.write_wal)(0, &wal::END).is_err();
+        Ok(outcomes)
+    }
+
+    /// Opens the file anew if the disk takes writes. The library gives a database up after an error;
+    /// what is opened then is the last transaction that was acknowledged, or the one that failed if
+    /// all of it is there.
+    fn recover(&mut self) {
+        if let Err(refusal) = self.check_file() {
+            self.broken = Some(refusal);
+            return;
+        }
+        if (self.medium.probe)().is_err() {
+            return;
+        }
+        // Opening it may write to it.
+        self.header = None;
+        {
+            let mut db = self.shared.db.write().unwrap_or_else(PoisonError::into_inner);
+            drop(db.take());
+            match (self.medium.open)(false) {
+                Ok(opened) => *db = Some(opened),
+                Err(error) => return warn!(%error, "the store cannot be opened again yet"),
+            }
+        }
+        self.broken = None;
+        // An empty transaction goes to the disk as any other does.
+        if self.write([&Op::Flush].into_iter()).is_ok() {
+            info!("the store writes again");
+        }
+    }
+}
+
+/// What a profile takes, more or less.
+const PROFILE_BYTES: usize = 1024;
+
+fn size(op: &Op) -> usize {
+    match op {
+        Op::Append { json, .. } => json.len(),
+        Op::Keep { row, .. } => row.json.len(),
+        Op::Prefer(_) => PROFILE_BYTES,
+        Op::Patterns(batch) => batch.bytes,
+        Op::Federation(state) => state.len(),
+        Op::Rows(batch) => batch.bytes(),
+        Op::Record { .. }
+        | Op::Charge(_)
+        | Op::Punish(_)
+        | Op::Forgive(_)
+        | Op::MendPatterns
+        | Op::Unprefer { .. }
+        | Op::ForgetUntil(_)
+        | Op::SetOwner(_)
+        | Op::AcceptCopy
+        | Op::PruneLog
+        | Op::Flush
+        | Op::Apply(_) => 0,
+    }
+}
+
+fn write<'a>(
+    db: &Database,
+    unapplied: &[WalRecord],
+    ops: impl Iterator<Item = &'a Op>,
+    retention: Option<LogRetention>,
+    now_ms: i64,
+) -> Result<Vec<WriteOutcome>, redb::Error> {
+    let write = durable(db)?;
+    wal::apply(&write, unapplied)?;
+    let mut outcomes = Vec::new();
+    {
+        // Opening a table costs as much as writing a row.
+        let (mut log, mut window, mut proposals) = (None, None, None);
+        let (mut patterns, mut preferences) = (None, None);
+        let (mut closed, mut debits) = (None, Vec::new());
+        if !unapplied.is_empty() {
+            // It has grown, and so is pruned.
+            or_open(&mut log, || LogTables::open(&write))?;
+        }
+        for op in ops {
+            outcomes.push(match op {
+                Op::Charge(debit) => {
+                    debits.push(debit);
+                    WriteOutcome::Flushed
+                }
+                Op::Append { head, entry, json, debit } => {
+                    let log = or_open(&mut log, || LogTables::open(&write))?;
+                    let appended = log.append(head, entry, json, now_ms)?;
+                    debits.extend(debit.as_deref().filter(|_| appended == Appended::New));
+                    WriteOutcome::Appended(appended)
+                }
+                Op::Record { nonce, content_hash, expires_ms, closed_until_ms } => {
+                    closed = closed.max(Some(*closed_until_ms));
+                    let window = or_open(&mut window, || ReplayTables::open(&write))?;
+                    WriteOutcome::Recorded(window.record(nonce, content_hash, *expires_ms)?)
+                }
+                Op::Punish(punishment) => {
+                    reputations::punish(&write, punishment)?;
+                    WriteOutcome::Punished
+                }
+                Op::Forgive(sender) => {
+                    reputations::forgive(&write, sender)?;
+                    WriteOutcome::Punished
+                }
+                Op::Keep { row, bounds } => {
+                    let proposals = or_open(&mut proposals, || Proposals::open(&write))?;
+                    WriteOutcome::Placed(proposals.keep(row, *bounds)?)
+                }
+                Op::Prefer(observation) => {
+                    let preferences = or_open(&mut preferences, || PreferenceTable::open(&write))?;
+                    WriteOutcome::Preferred(preferences.observe(observation)?)
+                }
+                Op::Unprefer { subject, selection } => {
+                    let preferences = or_open(&mut preferences, || PreferenceTable::open(&write))?;
+                    WriteOutcome::Preferred(preferences.forget(subject, selection)?)
+                }
+                Op::Patterns(batch) => {
+                    let patterns = or_open(&mut patterns, || PatternTables::open(&write))?;
+                    WriteOutcome::Patterns(patterns.write(batch)?)
+                }
+                Op::MendPatterns => {
+                    let patterns = or_open(&mut patterns, || PatternTables::open(&write))?;
+                    WriteOutcome::Mended(patterns.mend()?)
+                }
+                Op::ForgetUntil(until_ms) => {
+                    let window = or_open(&mut window, || ReplayTables::open(&write))?;
+                    window.forget_until(*until_ms)?;
+                    WriteOutcome::Flushed
+                }
+                Op::SetOwner(owner) => {
+                    AboutTable::open(&write)?.set_owner(*owner)?;
+                    WriteOutcome::Flushed
+                }
+                Op::AcceptCopy => {
+                    AboutTable::open(&write)?.accept_copy()?;
+                    WriteOutcome::Flushed
+                }
+                Op::PruneLog => {
+                    or_open(&mut log, || LogTables::open(&write))?;
+                    WriteOutcome::Flushed
+                }
+                Op::Federation(state) => {
+                    federation::write(&write, state)?;
+                    WriteOutcome::FederationKept
+                }
+                Op::Rows(batch) => {
+                    batch.write(&write)?;
+                    WriteOutcome::Flushed
+                }
+                Op::Flush | Op::Apply(_) => WriteOutcome::Flushed,
+            });
+        }
+        ledger::post(&write, &debits)?;
+        if let (Some(closed), Some(mut window)) = (closed, window) {
+            window.close(closed)?;
+        }
+        if let (Some(mut log), Some(retention)) = (log, retention) {
+            log.prune(retention, now_ms)?;
+        }
+    }
+    write.commit()?;
+    Ok(outcomes)
+}
+
+fn or_open<T>(
+    table: &mut Option<T>,
+    open: impl FnOnce() -> Result<T, redb::Error>,
+) -> Result<&mut T, redb::Error> {
+    match table {
+        Some(table) => Ok(table),
+        None => Ok(table.insert(open()?)),
+    }
+}

@@ -1,0 +1,23 @@
+//! Programs of other workspace packages, for which cargo sets no `CARGO_BIN_EXE_*`.
+//!
+//! `cargo test --workspace` builds them, also with `--test it`, because each of their packages has an
+//! integration test of that name. With a narrower selection a missing program is built here.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::LazyLock;
+
+/// Path of `bizra`.
+pub(crate) static BIZRA: LazyLock<String> = LazyLock::new(|| built("bizra-cli", "bizra"));
+
+fn built(package: &str, name: &str) -> String {
+    let path = Path::new(env!("CARGO_BIN_EXE_bizra-api")).with_file_name(name);
+    if !path.exists() {
+        let folder = path.parent().unwrap().file_name().unwrap();
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["build", "--locked", "--package", package, "--profile"]);
+        cargo.arg(if folder == "debug" { "dev".as_ref() } else { folder });
+        assert!(cargo.status().unwrap().success(), "cannot build {name}");
+    }
+    path.into_os_string().into_string().unwrap()
+}
