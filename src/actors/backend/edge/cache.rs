@@ -204,17 +204,28 @@ impl ModelCache {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to load the default model, and gives those that were broken another try.
+    /// Preloads the default model unless an engine runs, and gives those that were broken another try.
     pub(super) fn open(self: &Arc<Self>) {
         self.state().broken.clear();
         let cache = Arc::clone(self);
         tokio::spawn(async move {
             match cache.find(None).await {
+                // A request came first. Loading the default now could evict the model that it asked for.
+                Ok(_) if cache.has_engine() => {}
                 // `load` logs its own failures.
                 Ok(seen) => _ = cache.take(&seen).await,
                 Err(error) => warn!(actor = NAME, %error, "no model, the node serves without"),
             }
         });
+    }
+
+    /// Whether any engine runs or is starting.
+    fn has_engine(&self) -> bool {
+        self.state().loads.values().any(|load| match &*load.borrow() {
+            Load::Loading => true,
+            Load::Ready(model) => model.engine.process().end().is_none(),
+            Load::Broken(_) => false,
+        })
     }
 
     /// All models, the default first, and where each stands.
