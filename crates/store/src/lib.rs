@@ -516,7 +516,15 @@ impl Store {
     /// [`StoreError::Closed`].
     pub fn close(&self) {
         self.stop_writing();
-        drop(self.shared.db.write().unwrap_or_else(PoisonError::into_inner).take());
+        let db = self.shared.db.write().unwrap_or_else(PoisonError::into_inner).take();
+        // Closing commits once more, and redb panics if that meets a damaged page.
+        if catch_unwind(AssertUnwindSafe(|| drop(db))).is_err() {
+            tracing::error!(
+                file = FILE,
+                reason = about::DAMAGED,
+                "the store did not close cleanly"
+            );
+        }
     }
 
     /// Writes what waits and then nothing more; reading goes on. Waits for the disk.
