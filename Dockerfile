@@ -10,8 +10,9 @@ COPY . .
 ARG PROFILE=dist
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --locked --profile "$PROFILE" --package bizra-omega --bins \
- && install -D -t /out/usr/local/bin "target/$PROFILE/bizra" "target/$PROFILE/bizra-api" \
+    cargo build --locked --profile "$PROFILE" --workspace --bin bizra --bin bizra-api --bin bizra-sandbox \
+ && cd "target/$PROFILE" \
+ && install -D -t /out/usr/local/bin bizra bizra-api bizra-sandbox \
  && install -d -o 65532 -g 65532 /out/data
 
 FROM ${LLAMA} AS llama

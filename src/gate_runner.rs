@@ -1,4 +1,4 @@
-//! Judges content by the constitution in force. The gates are in `domain::gate`.
+//! Judges content by the constitution in force. The gates are in `bizra_gates::gate`.
 //!
 //! Judging needs nothing but the constitution, so whoever has a [`GateRunner`] judges by itself and
 //! asks no actor. The **gate-chain** actor is for those who have none, for penalties and for reading

@@ -1,6 +1,6 @@
 //! A sovereign AI node: it answers prompts and proves what it did.
 //!
-//! Every subsystem is a supervised actor. The rules are in [`domain`], which knows no actors; what
+//! Every subsystem is a supervised actor. The rules are in [`proof`], [`gates`] and [`domain`], which know no actors; what
 //! may be said to whom is in [`messages`]; [`actors`] are thin shells between the two.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
@@ -61,6 +61,7 @@ pub mod adapters {
     pub mod mcp;
     #[cfg(feature = "otlp")]
     pub mod otlp;
+    pub mod sandbox;
     pub mod texts;
     pub mod webhook;
 }

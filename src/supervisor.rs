@@ -1,4 +1,4 @@
-//! Keeps children alive; does not know which children. The rules are in `domain::restart`; this
+//! Keeps children alive; does not know which children. The rules are in `bizra_domain::restart`; this
 //! carries out what they say on ractor, which reports ends but restarts nothing by itself.
 
 use std::fmt;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bizra_agents::agent::{Agent, AgentError, Ending, Event, Letter};
 use bizra_agents::permit::Permit;
 use bizra_agents::place::{AgentRecord, AgentReply, Changes, Place, Work};
-use bizra_agents::sandbox::{Code, Effects, TurnError};
+use bizra_agents::turn::{Effects, Turn, TurnError, TurnOutcome};
 use bizra_config::{AgentsConfig, Config};
 use bizra_domain::inference::request::RequestLimits;
 use bizra_os::clock;
@@ -23,16 +23,16 @@ use bizra_proof::envelope::{
 };
 use bizra_proof::identity::{KeyUse, Signed};
 use bizra_store::Store;
-use guests::Guests;
 use host::NodeHost;
 use journal::Journal;
+use sandboxes::{Code, Sandboxes};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use tree::AgentTree;
 
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext, joined};
@@ -45,10 +45,11 @@ use crate::messages::gate_chain::GateChainMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
+use crate::messages::supervisor::ActorInfo;
 
-mod guests;
 mod host;
 mod journal;
+mod sandboxes;
 mod tools;
 mod tree;
 mod trip;
@@ -61,6 +62,9 @@ const TICK: Duration = Duration::from_secs(1);
 
 /// Time for another actor or node to do what takes milliseconds.
 const CALL_WAIT: Duration = Duration::from_secs(10);
+
+/// Sandbox crashes after which a turn counts as failed. Fewer are repaired without the sender noticing.
+const CRASHES_MAX: usize = 3;
 
 /// The parts of the node that agents use.
 #[derive(Debug)]
@@ -90,8 +94,8 @@ struct PlaceService {
     limits: RequestLimits,
     node: AgentServices,
     journal: Arc<Journal>,
-    guests: Guests,
-    tree: Arc<AgentTree>,
+    sandboxes: Arc<Sandboxes>,
+    tree: AgentTree,
     /// The latest kills by other members: their peer ids, and the ids of the agents.
     kills: Mutex<VecDeque<(String, String)>>,
     turns: Semaphore,
@@ -102,7 +106,7 @@ struct PlaceService {
 }
 
 impl AgentsActor {
-    /// Starts no thread and no process until an agent or a tool needs one.
+    /// Starts no process until an agent or a tool needs one.
     pub fn new(config: &Config, store: &Arc<Store>, node: AgentServices) -> Self {
         let (limits, config) = (config.inference.request_limits(), config.agents.clone());
         let servers = config
@@ -111,8 +115,8 @@ impl AgentsActor {
             .map(|(name, command)| (name.clone(), McpServer::new(command.clone())));
         Self(Arc::new(PlaceService {
             journal: Arc::new(Journal::new(&config, Arc::clone(store))),
-            guests: Guests::default(),
-            tree: Arc::default(),
+            sandboxes: Arc::new(Sandboxes::new(&config)),
+            tree: AgentTree::default(),
             kills: Mutex::default(),
             turns: Semaphore::new(config.parallel),
             visitor_turns: Semaphore::new(config.parallel.div_ceil(2)),
@@ -133,6 +137,11 @@ impl Actor for AgentsActor {
 
     async fn start(&self) -> Result<Self::State, Failure> {
         self.0.journal.load().await?;
+        if self.0.journal.read(|place| place.records().any(|it| it.is_active())).await
+            && let Err(error) = self.0.sandboxes.program.path().await
+        {
+            warn!(actor = NAME, %error, "agents are paused");
+        }
         let place = Arc::clone(&self.0);
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
             tokio::join!(place.schedule(), place.receive_visitors());
@@ -149,9 +158,7 @@ impl Actor for AgentsActor {
         context.spawn(async move {
             match message {
                 AgentsMsg::Launch { new, reply } => answer(reply, place.launch(*new)).await,
-                AgentsMsg::List { reply } => {
-                    reply.send(place.journal.read(|it| it.records().cloned().collect()).await)
-                }
+                AgentsMsg::List { reply } => reply.send(place.records().await),
                 AgentsMsg::Find { agent, reply } => reply.send(place.find(&agent).await),
                 AgentsMsg::Message { agent, text, reply } => {
                     let event = Event::Message(Letter { sender: String::new(), text });
@@ -159,7 +166,8 @@ impl Actor for AgentsActor {
                 }
                 AgentsMsg::Kill { agent, reply } => {
                     let killed = place.journal.write(None, |it| it.kill(&agent, now_ms())).await;
-                    let killed = killed.and(place.find(&agent).await);
+                    let killed =
+                        place.find(&agent).await.and_then(|record| killed.map(|()| record));
                     if let Ok(record) = &killed
                         && record.home.is_none()
                         && record.agent.hop > 0
@@ -181,7 +189,7 @@ impl Actor for AgentsActor {
     }
 
     fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
-        Some(self.0.tree.clone())
+        Some(self.0.clone())
     }
 
     async fn check(&self, task: &mut Self::State) -> Result<(), Failure> {
@@ -195,6 +203,20 @@ impl Actor for AgentsActor {
     async fn stop(&self, task: &mut Self::State, _: bool) {
         task.abort();
         let _ = task.await;
+    }
+}
+
+impl ChildProcesses for PlaceService {
+    fn list(&self) -> Vec<ActorInfo> {
+        let mut rows = self.tree.list();
+        rows.extend(self.sandboxes.list());
+        rows.sort_by(|one, other| one.name.cmp(&other.name));
+        rows
+    }
+
+    fn kill(&self, name: Option<&str>) {
+        self.tree.kill(name);
+        self.sandboxes.kill(name);
     }
 }
 
@@ -224,7 +246,20 @@ fn proof_of(envelope: &SealedEnvelope) -> (String, String) {
 
 impl PlaceService {
     async fn find(&self, agent: &str) -> Result<Arc<AgentRecord>, AgentError> {
-        self.journal.read(|place| place.find(agent).cloned()).await
+        let found = self.journal.read(|place| place.find(agent).cloned()).await;
+        if found.is_err() {
+            self.sandboxes.program.path().await?;
+        }
+        found
+    }
+
+    /// Agents from an earlier run can be listed, read and killed without the sandbox.
+    async fn records(&self) -> Result<Vec<Arc<AgentRecord>>, AgentError> {
+        let records: Vec<_> = self.journal.read(|place| place.records().cloned().collect()).await;
+        if records.is_empty() {
+            self.sandboxes.program.path().await?;
+        }
+        Ok(records)
     }
 
     fn turn_limit(&self) -> Duration {
@@ -239,13 +274,13 @@ impl PlaceService {
             )));
         }
         self.journal.check_writable()?;
-        let code = self.guests.compile(code.into()).await?;
+        let code = self.sandboxes.compile(code).await?;
         code.check(&grant)?;
         let id = to_hex(&random_id()?);
         let mut permit = Permit {
             agent: id.clone(),
             name,
-            code: code.digest().to_owned(),
+            code: code.digest.clone(),
             grant,
             issued_ms: now_ms(),
             issuer: String::new(),
@@ -260,6 +295,7 @@ impl PlaceService {
 
     /// Puts an event into an inbox and waits for the turn that handles it.
     async fn post(&self, agent: &str, event: Event) -> Result<AgentReply, AgentError> {
+        self.sandboxes.program.path().await?;
         let (number, mut replies) =
             (getrandom::u64().map_err(unavailable)?, self.journal.replies());
         self.journal.write(None, |place| place.post(agent, number, event)).await?;
@@ -286,7 +322,7 @@ impl PlaceService {
                 // A sweep that fails is repeated at the next tick.
                 _ = ticks.tick() => {
                     let _ = self.journal.write(None, |place| Ok(place.sweep(now_ms()))).await;
-                    self.journal.read(|place| self.guests.retain(&place.codes(&Changes::default()))).await;
+                    self.journal.read(|place| self.sandboxes.retain(&place.codes(&Changes::default()))).await;
                 }
                 Some(ended) = tasks.join_next() => {
                     if ended.as_ref().is_err_and(|error| error.is_panic()) {
@@ -332,11 +368,13 @@ impl PlaceService {
 
     /// The compiled code of this digest, if the node has it.
     async fn code(&self, digest: &str) -> Result<Option<Arc<Code>>, AgentError> {
-        if let Some(code) = self.guests.find(digest) {
+        if let Some(code) = self.sandboxes.find(digest) {
             return Ok(Some(code));
         }
+        // First, or a paused agent would read its component from the store every second.
+        self.sandboxes.program.path().await?;
         let Some(bytes) = self.journal.code(digest).await? else { return Ok(None) };
-        self.guests.compile(bytes).await.map(Some)
+        self.sandboxes.compile(bytes.into()).await.map(Some)
     }
 
     async fn turn(
@@ -352,37 +390,48 @@ impl PlaceService {
             None => None,
         };
         let _slot = self.turns.acquire().await.map_err(unavailable)?;
-        let lost = || AgentError::Invalid("its code is not in the store".to_owned());
-        let outcome =
-            match self.code(&record.agent.permit.code).await.and_then(|code| code.ok_or_else(lost))
-            {
-                Ok(code) => {
-                    let grant = self.journal.read(|place| place.grant(record)).await;
-                    let id = record.id();
-                    let (record, event, limit) =
-                        (Arc::clone(record), event.clone(), self.turn_limit());
-                    let host =
-                        Arc::new(NodeHost { place: Arc::clone(self), record: Arc::clone(&record) });
-                    let turn = async move {
-                        code.run(&record.agent, grant, &event, host, now_ms(), limit).await
-                    };
-                    let turn = self.guests.run(ActorName::from(NAME).calling(Box::pin(turn)));
-                    let turn = self.tree.supervise(id, turn, |it| {
-                        it.as_ref().ok()?.1.as_ref().err().map(ToString::to_string)
-                    });
-                    // The journal still has the event, so the scheduler runs the turn again.
-                    let Some(outcome) = turn.await else { return Ok(()) };
-                    outcome?
-                }
-                Err(AgentError::Invalid(reason)) => {
-                    (Effects::none(&record.agent), Err(TurnError::Failed(reason)))
-                }
-                Err(error) => return Err(error),
-            };
+        let turn = self.tree.supervise(record.id(), self.run_guest(record, event), |it| {
+            it.as_ref().ok()?.1.as_ref().err().map(ToString::to_string)
+        });
+        // The journal still has the event, so the scheduler runs the turn again.
+        let Some(outcome) = turn.await else { return Ok(()) };
+        let outcome = outcome?;
         self.journal
             .insist(|place| place.finish_turn(record, event, outcome.clone(), now_ms()))
             .await;
         Ok(())
+    }
+
+    /// Runs a turn in its sandbox, and again from the checkpoint in a new one if that crashes.
+    async fn run_guest(
+        self: &Arc<Self>,
+        record: &Arc<AgentRecord>,
+        event: &Event,
+    ) -> Result<TurnOutcome, AgentError> {
+        let turn = Turn {
+            before: Effects::none(&record.agent),
+            grant: self.journal.read(|place| place.grant(record)).await,
+            event: event.clone(),
+            now_ms: now_ms(),
+            timeout: self.turn_limit(),
+        };
+        let host = NodeHost { place: Arc::clone(self), record: Arc::clone(record) };
+        let lost = || AgentError::Invalid("its code is not in the store".to_owned());
+        let mut attempts = 0;
+        loop {
+            let outcome = async {
+                let code = self.code(&record.agent.permit.code).await?.ok_or_else(lost)?;
+                code.sandbox.run(&turn, &host).await
+            };
+            attempts += 1;
+            match outcome.await {
+                Err(AgentError::Crashed(_)) if attempts < CRASHES_MAX => {}
+                Err(error @ (AgentError::Crashed(_) | AgentError::Invalid(_))) => {
+                    return Ok((turn.before, Err(TurnError::Failed(error.to_string()))));
+                }
+                outcome => return outcome,
+            }
+        }
     }
 
     async fn seal_ending(&self, record: &AgentRecord, ending: &Ending) -> Result<(), AgentError> {

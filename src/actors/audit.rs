@@ -1,5 +1,5 @@
 //! Keeps the record of privileged calls: on disk before they take effect. The chain is in
-//! `domain::audit`, the files in `adapters::audit`.
+//! `bizra_proof::audit`, the files in `bizra_store::audit`.
 //!
 //! The writer belongs to the node and outlives every incarnation, so a restart loses nothing that
 //! was acknowledged.

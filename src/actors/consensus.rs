@@ -1,6 +1,6 @@
 //! Decides on proposals. In a founded federation the validators agree on blocks: the driver runs a replica of
-//! `bizra-consensus`, by the rules of `domain::chain`. Otherwise the node is the only validator: it judges a
-//! proposal, signs the decision (`domain::consensus`), and puts both on disk at once.
+//! `bizra-consensus`, by the rules of `bizra_domain::chain`. Otherwise the node is the only validator: it judges a
+//! proposal, signs the decision (`bizra_domain::consensus`), and puts both on disk at once.
 //!
 //! What is acknowledged is on disk, so a restart loses nothing. What could not be decided is not kept,
 //! and can be proposed again.

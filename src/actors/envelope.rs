@@ -1,5 +1,5 @@
 //! Seals envelopes, checks them, keeps the log of those made here and the replay window. The rules
-//! are in `domain::envelope` and `domain::replay`.
+//! are in `bizra_proof::envelope` and `bizra_proof::replay`.
 //!
 //! A restart reads the replay window from the store again and loses nothing that was acknowledged.
 

@@ -1,5 +1,5 @@
 //! Judges content for those who have no [`GateRunner`], punishes senders, and reads the constitution
-//! again. The gates are in `domain::gate`, the rules about standing in `domain::trust`.
+//! again. The gates are in `bizra_gates::gate`, the rules about standing in `bizra_gates::trust`.
 //!
 //! It has no state: standings are in the store, which takes in one penalty after another, so that a
 //! restart loses none, also of what was being judged. The constitution in force belongs to the runner.

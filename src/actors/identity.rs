@@ -1,5 +1,5 @@
-//! Holds the node's keys: nobody else sees a secret. The rules are in `domain::identity`, the files
-//! in `adapters::keystore`.
+//! Holds the node's keys: nobody else sees a secret. The rules are in `bizra_proof::identity`, the files
+//! in `bizra_store::keystore`.
 //!
 //! A restart reads the keystore again and loses nothing.
 

@@ -1,6 +1,6 @@
 //! Turns a prompt into a proven answer: gates, backends in order, gates again, envelope.
 //!
-//! Which tier and in which order is decided in `domain::inference::route`.
+//! Which tier and in which order is decided in `bizra_domain::inference::route`.
 
 mod attempt;
 mod events;

@@ -1,4 +1,4 @@
-//! Keeps the keys and reads the books. The rules are in `domain::ledger`. Answers are booked with their envelopes
+//! Keeps the keys and reads the books. The rules are in `bizra_domain::ledger`. Answers are booked with their envelopes
 //! and reservations are in [`Accounts`], so prompts are served and paid for also while this actor is down.
 
 use std::collections::BTreeMap;

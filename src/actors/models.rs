@@ -1,5 +1,5 @@
 //! Brings models to this machine and keeps them: pulls run beside the actor and outlive it, at most
-//! two at a time. The rules are in `domain::model_store`, the work in `adapters::models`.
+//! two at a time. The rules are in `bizra_domain::model_store`, the work in `bizra_backends::models`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

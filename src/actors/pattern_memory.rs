@@ -1,5 +1,5 @@
 //! Keeps what the node has learned, recalls it by meaning, and has candidates elevated. The rules are
-//! in `domain::pattern`; memory and store are kept alike by the [`PatternService`], which outlives this actor.
+//! in `bizra_domain::pattern`; memory and store are kept alike by the [`PatternService`], which outlives this actor.
 //!
 //! A pattern is put to the vote by **consensus**, which starts before. That it was is on disk before
 //! it is asked, so that whoever dies meanwhile, what was decided is heard of.

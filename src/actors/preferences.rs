@@ -1,5 +1,5 @@
 //! Learns how people like to be answered, and says it to models. The rules are in
-//! `domain::preference`; what is known is in the store, which takes in one observation after another, so
+//! `bizra_domain::preference`; what is known is in the store, which takes in one observation after another, so
 //! an incarnation has no state and a restart loses nothing.
 
 use std::sync::Arc;

@@ -87,11 +87,11 @@ pub(super) struct ActorNode {
     children: Vec<ActorNode>,
     /// The actors that wait for its answer at this moment, and with how many calls each.
     callers: BTreeMap<String, usize>,
-    /// Its engines or agents, each named `ACTOR:NAME`. An engine that has ended is `stopped` until the next request
+    /// Its engines, agents or sandboxes, each named `ACTOR:NAME`. An engine that has ended is `stopped` until the next request
     /// for its model.
     #[schema(no_recursion)]
     processes: Vec<ActorNode>,
-    /// The number of its process, if this is an engine that runs.
+    /// The number of its process, if this is an engine or a sandbox that runs.
     #[schema(required)]
     pid: Option<u32>,
 }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::{AgentError, Ending};
 use bizra_agents::permit::{Grant, Usage};
 use bizra_agents::place::{AgentRecord, Location};
-use bizra_agents::sandbox::CODE_BYTES_MAX;
+use bizra_agents::turn::CODE_BYTES_MAX;
 use bizra_domain::inference::tools::Tool;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -121,6 +121,7 @@ fn details(record: &AgentRecord) -> Json<AgentDetails> {
     responses(
         (status = 200, body = AgentDetails),
         (status = 409, description = "The name is taken or the node is full (`AGENT_CONFLICT`)."),
+        (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
         (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
     ),
 )]
@@ -153,12 +154,19 @@ pub(super) struct AgentList {
 }
 
 /// Lists the agents.
-#[utoipa::path(get, path = "/api/v1/agents", responses((status = 200, body = AgentList)))]
+#[utoipa::path(
+    get,
+    path = "/api/v1/agents",
+    responses(
+        (status = 200, body = AgentList),
+        (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
+    ),
+)]
 pub(super) async fn list(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<AgentList>, ApiError> {
-    let mut records = app.handles.agents.list(deadline).await?;
+    let mut records = app.handles.agents.list(deadline).await??;
     records.sort_by_key(|record| record.agent.permit.issued_ms);
     Ok(Json(AgentList { agents: records.iter().map(|record| AgentSummary::of(record)).collect() }))
 }
@@ -168,7 +176,11 @@ pub(super) async fn list(
     get,
     path = "/api/v1/agents/{agent}/logs",
     params(("agent" = String, Path, description = "Its id or name.", pattern = "^[a-z0-9-]+$")),
-    responses((status = 200, body = AgentDetails), (status = 404, description = "There is no such agent.")),
+    responses(
+        (status = 200, body = AgentDetails),
+        (status = 404, description = "There is no such agent."),
+        (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
+    ),
 )]
 pub(super) async fn logs(
     State(app): State<App>,
@@ -205,6 +217,7 @@ pub(super) struct AgentAnswer {
         (status = 404, description = "There is no such agent."),
         (status = 409, description = "It is not here or its inbox is full (`AGENT_CONFLICT`), or it did not \
                                       handle the message (`AGENT_FAILED`)."),
+        (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
         (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
     ),
 )]
@@ -230,6 +243,7 @@ pub(super) async fn send(
         (status = 200, body = AgentDetails),
         (status = 404, description = "There is no such agent."),
         (status = 409, description = "It is a visitor that has moved on (`AGENT_CONFLICT`)."),
+        (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
         (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
     ),
 )]
@@ -245,11 +259,14 @@ impl From<AgentError> for ApiError {
     fn from(error: AgentError) -> Self {
         let text = error.to_string();
         match error {
-            AgentError::Invalid(_) => Self::invalid("INVALID_AGENT", text),
+            AgentError::Invalid(_) | AgentError::Crashed(_) => Self::invalid("INVALID_AGENT", text),
             AgentError::Unknown => Self::new(StatusCode::NOT_FOUND, "AGENT_NOT_FOUND", text),
             AgentError::Conflict(_) => Self::new(StatusCode::CONFLICT, "AGENT_CONFLICT", text),
             AgentError::DiskFull(_) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", text)
+            }
+            AgentError::NoSandbox(_) => {
+                Self::new(StatusCode::NOT_IMPLEMENTED, "SANDBOX_MISSING", text)
             }
             AgentError::Unavailable(_) => Self::unavailable(
                 "AGENTS_UNAVAILABLE",

@@ -44,7 +44,7 @@ requests! {
         /// Compiles an agent, signs its permit, and answers when it is on disk.
         launch => Launch { new: Box<NewAgent> } -> Result<Arc<AgentRecord>, AgentError>, once;
         /// Every agent that is known.
-        list => List {} -> Vec<Arc<AgentRecord>>;
+        list => List {} -> Result<Vec<Arc<AgentRecord>>, AgentError>;
         /// One agent.
         find => Find { agent: String } -> Result<Arc<AgentRecord>, AgentError>;
         /// Sends a message, and answers when the turn that read it is on disk.

@@ -1,6 +1,7 @@
 //! Agents on a live node: their life, what they can reach, and what survives a crash.
 
 use std::ops::Deref;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,10 +12,12 @@ use puppet::puppet;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use crate::live::programs::SANDBOX;
 use crate::live::{self, Client, Process};
 
-#[path = "../../crates/agents/tests/it/puppet.rs"]
+#[path = "../../crates/sandbox/tests/it/puppet.rs"]
 pub(crate) mod puppet;
+mod sandbox;
 mod tools;
 mod trips;
 
@@ -33,6 +36,7 @@ impl Deref for Place {
 }
 
 async fn place(change: impl FnOnce(&mut Config)) -> Place {
+    LazyLock::force(&SANDBOX);
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     (config.gossip.host, config.gossip.port) = ([127, 0, 0, 1].into(), 0);
@@ -62,6 +66,7 @@ fn request(name: &str, interface: &str, grant: Value) -> Value {
 
 /// Starts a puppet and gives its id.
 pub(crate) async fn run(at: &Client, name: &str, interface: &str, grant: Value) -> String {
+    LazyLock::force(&SANDBOX);
     post(at, "/agents/run", request(name, interface, grant)).await["id"].as_str().unwrap().into()
 }
 

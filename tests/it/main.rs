@@ -1,4 +1,4 @@
-//! Every integration test, in one program that is linked once. `cargo test --test it NAME` runs those
+//! Every integration test, in one program that is linked once. `cargo xtask test --test it NAME` runs those
 //! with NAME in their path, as in `http::stream`.
 
 mod addr;

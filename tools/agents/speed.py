@@ -1,4 +1,6 @@
-"""What agents cost on live nodes: python3 tools/agents/speed.py target/release/bizra-api (Linux).
+"""What agents cost on live nodes: python3 tools/agents/speed.py target/dist/bizra-api (Linux).
+
+Needs bizra-sandbox beside it: cargo build --profile dist --workspace --bins
 
 Not under nice: guests give way to the node by having a lower priority than it.
 """
@@ -12,11 +14,11 @@ import sys
 import tempfile
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 
-PUPPET = (Path(__file__).parents[2] / "crates/agents/tests/it/puppet.wat").read_text()
+PUPPET = (Path(__file__).parents[2] / "crates/sandbox/tests/it/puppet.wat").read_text()
 PUPPET = PUPPET.replace("IMPORT", "").replace("FUNCTION", '$storage "log"').replace("PARAMETERS", "i32 i32")
 CODE = base64.b64encode(PUPPET.replace("ARGUMENTS", "(local.get $at) (local.get $size)").encode()).decode()
 SETTINGS = {"BIZRA_GOSSIP__HOST": "127.0.0.1", "BIZRA_GOSSIP__PORT": "0", "BIZRA_AGENTS__VISITORS_MAX": "1"}
@@ -58,7 +60,13 @@ def ms(work, *arguments):
 
 
 def mib(pid):
-    return int(re.search(r"VmRSS:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[1]) / 1024
+    """Resident memory of a node and its sandboxes."""
+    statuses = []
+    for path in Path("/proc").glob("[0-9]*/status"):
+        with suppress(OSError):
+            statuses.append(path.read_text())
+    own = [it for it in statuses if f"\nPid:\t{pid}\n" in it or ("\tbizra-sandbox\n" in it and f"\nPPid:\t{pid}\n" in it)]
+    return sum(int(re.search(r"VmRSS:\s*(\d+)", it)[1]) for it in own) / 1024
 
 
 def hop(source, agent, to):

@@ -172,13 +172,15 @@ fn start_node(
 ) -> PyResult<Call> {
     let start = process::begin_start()?;
     engine_program::start_by(engine_command(py)?);
+    let sandbox = wheel_sandbox(py)?;
     let (loops, loops_thread) = Loops::start(wake).map_err(|error| no_thread(&error))?;
     let (call, filler) = Call::new(&loops);
     let thread = std::thread::Builder::new().name("bizra-start".to_owned());
     let thread = thread.spawn(move || {
         let _start = start;
         let configured = calmly(|| configured(values.as_deref(), path.as_deref(), data_dir));
-        let started = configured.and_then(|(config, folder)| {
+        let started = configured.and_then(|(mut config, folder)| {
+            config.agents.sandbox = config.agents.sandbox.or(sandbox);
             Running::start(config, folder, http, loops.clone(), loops_thread)
         });
         let is_started = started.is_ok();
@@ -201,6 +203,13 @@ fn engine_command(py: Python<'_>) -> PyResult<Vec<OsString>> {
     let Some(python) = python.filter(|python| !python.is_empty()) else { return Ok(Vec::new()) };
     let module: OsString = py.import("bizra._native")?.getattr("__file__")?.extract()?;
     Ok(vec![python, "-I".into(), "-S".into(), "-c".into(), SCRIPT.into(), module])
+}
+
+/// The `bizra-sandbox` that the wheel installed. The environment's scripts need not be in the `PATH`.
+fn wheel_sandbox(py: Python<'_>) -> PyResult<Option<PathBuf>> {
+    let scripts: PathBuf =
+        py.import("sysconfig")?.call_method1("get_path", ("scripts",))?.extract()?;
+    Ok(Some(scripts.join("bizra-sandbox")).filter(|path| path.is_file()))
 }
 
 /// Runs an engine as a node's command says, and answers the exit code.

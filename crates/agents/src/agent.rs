@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 
 use crate::permit::{Permit, Usage};
-pub use crate::sandbox::bindings::bizra::agent::types::{Event, Letter, Next, ToolCall};
 
 /// Bytes of an input, a message, a reply or a result.
 pub const TEXT_BYTES_MAX: usize = 64 << 10;
@@ -16,6 +15,56 @@ pub const TEXT_BYTES_MAX: usize = 64 << 10;
 /// Lines of a log, of which the oldest go, and bytes of a line.
 const LOG_LINES_MAX: usize = 64;
 const LINE_BYTES_MAX: usize = 512;
+
+/// Input of a turn. Mirrors `event` in `wit/agent.wit`; the serde form is stored and sent to members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Event {
+    /// The first event, with the launch input.
+    Start(String),
+    /// A message from a person or another agent.
+    Message(Letter),
+    /// A tool call from a model.
+    Call(ToolCall),
+    /// Arrival at the destination named in [`Next::Go`].
+    Arrived(String),
+    /// A failed trip, with the reason.
+    TripFailed(String),
+    /// Expiry of the timer set by [`Next::Sleep`].
+    Timer,
+}
+
+/// A message to an agent.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Letter {
+    /// Id of the sending agent; empty for a person.
+    pub sender: String,
+    /// At most [`TEXT_BYTES_MAX`] bytes.
+    pub text: String,
+}
+
+/// A call of one of the agent's tools.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ToolCall {
+    /// Tool name.
+    pub name: String,
+    /// A JSON object.
+    pub arguments: String,
+}
+
+/// Return value of a turn. Mirrors `next` in `wit/agent.wit`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Next {
+    /// Waits for the next event.
+    Wait,
+    /// Answers the sender of the event, then waits.
+    Reply(String),
+    /// Sets the timer, in seconds, then waits.
+    Sleep(u32),
+    /// Travels to a member, by name or node id, or to `home`.
+    Go(String),
+    /// Ends the agent with this result.
+    Done(String),
+}
 
 /// Why something was not done for an agent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -32,6 +81,12 @@ pub enum AgentError {
     /// The disk has no room.
     #[error("{0}")]
     DiskFull(String),
+    /// The sandbox process died while it compiled or ran the code.
+    #[error("the sandbox crashed on this code ({0})")]
+    Crashed(String),
+    /// The program `bizra-sandbox` is missing, outdated or broken. The text has the install command.
+    #[error("{0}")]
+    NoSandbox(String),
     /// A part of the node, or another node, did not do its part; it may later.
     #[error("{0}")]
     Unavailable(String),
@@ -75,15 +130,15 @@ impl Agent {
             ending: None,
         }
     }
+}
 
-    /// Bytes that count against `storage_bytes`.
-    pub(crate) fn storage_bytes(&self) -> u64 {
-        self.storage.iter().map(|(key, value)| entry_bytes(key, value)).sum()
-    }
+/// Bytes of a checkpoint that count against `storage_bytes`.
+pub fn storage_bytes(storage: &BTreeMap<String, String>) -> u64 {
+    storage.iter().map(|(key, value)| entry_bytes(key, value)).sum()
 }
 
 /// An entry costs more than its texts, so that empty ones are not free.
-pub(crate) fn entry_bytes(key: &str, value: &str) -> u64 {
+pub fn entry_bytes(key: &str, value: &str) -> u64 {
     (key.len() + value.len() + 32) as u64
 }
 
@@ -133,7 +188,8 @@ impl AgentLog {
     }
 }
 
-pub(crate) fn clip(text: &str) -> String {
+/// Truncates a text to the length of a log line, 512 bytes.
+pub fn clip(text: &str) -> String {
     text[..text.floor_char_boundary(LINE_BYTES_MAX)].to_owned()
 }
 

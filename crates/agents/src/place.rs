@@ -26,10 +26,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::agent::{
-    Agent, AgentError, Ending, Event, Letter, Next, TEXT_BYTES_MAX, ToolCall, clip,
+    Agent, AgentError, Ending, Event, Letter, Next, TEXT_BYTES_MAX, ToolCall, clip, storage_bytes,
 };
 use crate::permit::{Grant, Permit, SECONDS_MAX, check_name};
-use crate::sandbox::{Effects, TurnError};
+use crate::turn::{Effects, TurnError};
 
 /// What an agent calls the node that started it.
 pub const HOME: &str = "home";
@@ -182,7 +182,7 @@ fn is_within_limits(agent: &Agent) -> bool {
         }
         _ => event.bytes() <= TEXT_BYTES_MAX,
     };
-    agent.storage_bytes() <= if ending.is_some() { 0 } else { permit.grant.storage_bytes }
+    storage_bytes(&agent.storage) <= if ending.is_some() { 0 } else { permit.grant.storage_bytes }
         && pending.iter().all(|(_, event)| fits(event))
         && inbox.iter().all(|(_, event)| fits(event))
         && inbox.len() <= INBOX_MAX
@@ -508,7 +508,7 @@ impl Place {
         }
         // The permit alone counts here: a place does not keep a visitor from leaving.
         if agent.usage.trips >= agent.permit.grant.trips {
-            return record.end(false, TurnError::Spent("trips").to_string());
+            return record.end(false, TurnError::Spent("trips".into()).to_string());
         }
         agent.usage.trips += 1;
         agent.log.push(&format!("leaves for {to}"));
@@ -564,7 +564,7 @@ impl Place {
             let reason = if record.is_active()
                 && now_ms >= record.agent.permit.expires_ms(&self.grant(record))
             {
-                TurnError::Spent("seconds").to_string()
+                TurnError::Spent("seconds".into()).to_string()
             } else if is_lost && record.home.is_some() {
                 changes.rows.insert(record.id().to_owned(), None);
                 continue;
@@ -674,7 +674,8 @@ impl Place {
                     "its permit does not hold at this time; see the clocks and agents.visitors.seconds",
                 );
             }
-            if agent.usage.fuel >= grant.fuel || agent.storage_bytes() > grant.storage_bytes {
+            if agent.usage.fuel >= grant.fuel || storage_bytes(&agent.storage) > grant.storage_bytes
+            {
                 return refuse("it has used more fuel or storage than agents.visitors allows");
             }
         }

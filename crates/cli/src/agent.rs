@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::permit::{Grant, check_name};
-use bizra_agents::sandbox::CODE_BYTES_MAX;
+use bizra_agents::turn::CODE_BYTES_MAX;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use clap::{Subcommand, ValueEnum};

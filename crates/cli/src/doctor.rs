@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use bizra_config::{Config, Flags};
 use bizra_domain::hardware::{Bound, Fit, Machine, Memory, fit, needed_bytes};
-use bizra_os::machine;
+use bizra_os::{machine, program};
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::installed_model_of_node;
 use clap::Args;
@@ -137,6 +137,7 @@ pub(super) async fn run(
             findings.extend(servers.iter().map(servers::DoctoredServer::finding));
             let is_served = servers::serve_locally(&servers);
             findings.push(models::engine(&config));
+            findings.push(sandbox(&config));
             findings.extend(models::edge(
                 &config.inference.edge,
                 &config.node.data_dir,
@@ -157,6 +158,25 @@ pub(super) async fn run(
     });
     say.answer(&answer, |_| to_text(&findings, failed))?;
     Ok(u8::from(failed > 0))
+}
+
+/// Whether agents can run. Most nodes have none, so a missing sandbox is a warning only if it is configured.
+fn sandbox(config: &Config) -> DoctorFinding {
+    let configured = config.agents.sandbox.as_deref();
+    match (
+        configured.map_or_else(|| program::find_sibling("bizra-sandbox"), program::find),
+        configured,
+    ) {
+        (Some(path), _) => DoctorFinding::ok("sandbox", path.display().to_string()),
+        (None, Some(path)) => DoctorFinding::warn(
+            "sandbox",
+            format!("{} is no program, so agents do not run", path.display()),
+            "correct agents.sandbox".to_owned(),
+        ),
+        (None, None) => {
+            DoctorFinding::ok("sandbox", "not installed, so agents do not run; see docs/agents.md")
+        }
+    }
 }
 
 fn to_rows(findings: &[DoctorFinding]) -> String {

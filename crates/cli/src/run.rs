@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bizra_domain::inference::DEMO_NAME;
-use bizra_os::program::{bound_to_this_thread, find};
+use bizra_os::program::{bound_to_this_thread, find_sibling};
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::{bring_model, is_in_catalogue};
 use bizra_terminal::printable;
@@ -214,10 +214,12 @@ impl StartedNode {
             None => None,
         };
 
-        let program = std::env::current_exe()?.with_file_name("bizra-api");
-        if find(&program).is_none() {
-            return Err(CliError::Usage(format!("there is no program {}", program.display())));
-        }
+        let program = find_sibling("bizra-api").ok_or_else(|| {
+            CliError::Usage(
+                "bizra-api is not beside bizra or in the PATH; cargo build --release builds both"
+                    .to_owned(),
+            )
+        })?;
         let mut command = Command::new(&program);
         command.arg("--data-dir").arg(data_dir).args(["--port", "0"]);
         if let Some(model) = model {

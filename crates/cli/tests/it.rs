@@ -91,6 +91,7 @@ fn the_doctor_needs_no_node_and_changes_nothing() {
         "port",
         "tier",
         "model",
+        "sandbox",
         "advice",
     ] {
         let is_ordered = |line: &str| line.split_whitespace().nth(1) == Some(check);

@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AgentsConfig {
+    /// Path of `bizra-sandbox`. `None` (an empty string) looks beside the running program, then in the `PATH`.
+    #[serde(with = "crate::empty_is_none")]
+    pub sandbox: Option<PathBuf>,
     /// Living agents that were started here.
     pub agents_max: usize,
     /// Agents of other members that may be here at once.
@@ -32,6 +35,7 @@ impl Default for AgentsConfig {
     /// Joining a federation does not let others run code here.
     fn default() -> Self {
         Self {
+            sandbox: None,
             agents_max: 1024,
             visitors_max: 0,
             parallel: 8,

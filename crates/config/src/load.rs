@@ -257,6 +257,9 @@ impl Layers {
         if let Some(file) = &mut config.hunter.webhook_file {
             *file = expand("hunter.webhook_file", file, home)?;
         }
+        if let Some(program) = &mut config.agents.sandbox {
+            *program = expand("agents.sandbox", program, home)?;
+        }
         if let Some(file) = &mut config.node.passphrase_file {
             *file = expand("node.passphrase_file", file, home)?;
         }

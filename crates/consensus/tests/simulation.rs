@@ -1,5 +1,5 @@
 //! Federations of four and seven in simulated time, with everything that can go wrong, drawn from a seed.
-//! `SCHEDULES=10000 cargo test --release -p bizra-consensus --test simulation -- --nocapture` runs more of them.
+//! `SCHEDULES=10000 cargo test --profile dist -p bizra-consensus --test simulation -- --nocapture` runs more of them.
 //!
 //! A liar is two replicas with one key, each shown to some of the others (Bano et al.: Twins, 2021). They also
 //! change their ballots at will.

@@ -18,7 +18,7 @@ use std::thread;
 use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
 use bizra_domain::inference::fit::ClaimedAnswer;
 use bizra_domain::inference::{BackendError, InferenceRequest};
-use bizra_os::program::find;
+use bizra_os::program::find_sibling;
 use jiff::Timestamp;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::de::DeserializeOwned;
@@ -108,7 +108,8 @@ pub fn start_by(program: Vec<OsString>) {
 
 /// The command that starts an engine.
 fn command(task: &str) -> Result<Command, String> {
-    let known = PROGRAM.get().cloned().or_else(beside);
+    // Programs that embed a node, such as tests, may not have called `start_by`.
+    let known = PROGRAM.get().cloned().or_else(|| Some(vec![find_sibling("bizra-api")?.into()]));
     let known = known.ok_or("the built-in engine needs the program bizra-api in the PATH")?;
     let mut command = Command::new(&known[0]);
     command.arg0("bizra-api").args(&known[1..]).arg(ARGUMENT).arg(task);
@@ -116,15 +117,6 @@ fn command(task: &str) -> Result<Command, String> {
     // The allocator would set aside a gibibyte at once, which counts against the limit on memory.
     command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
     Ok(command)
-}
-
-/// For programs that hold a node and say nothing, such as tests: near them, or in the `PATH`.
-fn beside() -> Option<Vec<OsString>> {
-    let program = Path::new("bizra-api");
-    let own = std::env::current_exe().ok()?;
-    let near = own.ancestors().skip(1).take(2).map(|folder| folder.join(program));
-    let found = near.chain([program.to_owned()]).find_map(|path| find(&path))?;
-    Some(vec![found.into()])
 }
 
 /// The command that runs the model at `path`, otherwise the one inside the program, with so much memory.
@@ -189,10 +181,10 @@ fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
     limit(Resource::Core, 0)?;
     if task == SERVE {
         let memory_bytes = args.next().and_then(|text| text.to_str()?.parse().ok());
-        limit(Resource::Data, memory_bytes.unwrap_or(u64::MAX))?;
+        limit_memory(memory_bytes.unwrap_or(u64::MAX))?;
         return serve(args.next().map(PathBuf::from));
     }
-    limit(Resource::Data, INSPECT_BYTES)?;
+    limit_memory(INSPECT_BYTES)?;
     limit(Resource::Cpu, INSPECT_SECONDS)?;
     for path in args.map(PathBuf::from) {
         if task == CONTROL_TOKENS {
@@ -203,6 +195,11 @@ fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Only Linux counts `mmap` against `RLIMIT_DATA`; macOS rejects a limit below the size of the address space in use.
+fn limit_memory(bytes: u64) -> io::Result<()> {
+    if cfg!(target_os = "linux") { limit(Resource::Data, bytes) } else { Ok(()) }
 }
 
 fn limit(resource: Resource, most: u64) -> io::Result<()> {

@@ -1,5 +1,5 @@
 //! What the system says of the machine that this process runs on. The rules are in
-//! `domain::hardware`; here files are read.
+//! `bizra_domain::hardware`; here files are read.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -35,6 +35,11 @@ pub fn below(root: &Path) -> Machine {
         limit: limit(root, &groups),
         gpus: gpus(root),
     }
+}
+
+/// The host name, from `uname(2)`.
+pub fn hostname() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Bytes that this user may still write where `path` is, or would be.

@@ -16,6 +16,17 @@ pub fn find(program: &Path) -> Option<PathBuf> {
     std::env::split_paths(&paths).map(|folder| folder.join(program)).find(is_program)
 }
 
+/// Finds another program of this project: beside the running executable, or in the `PATH`.
+pub fn find_sibling(name: &str) -> Option<PathBuf> {
+    let mut folder = std::env::current_exe().unwrap_or_default();
+    folder.pop();
+    // Cargo puts tests and examples one level below the programs.
+    if folder.ends_with("deps") || folder.ends_with("examples") {
+        folder.pop();
+    }
+    find(&folder.join(name)).or_else(|| find(Path::new(name)))
+}
+
 /// The same command, which gets this signal when the thread that starts it ends, where `setpriv` of
 /// util-linux can say so.
 pub fn bound_to_this_thread(command: Command, signal: &str) -> Command {

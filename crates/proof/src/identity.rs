@@ -300,7 +300,7 @@ pub enum KeyUse {
     Log,
     /// A checkpoint of another node's log, by its witness; see [`crate::tlog::Witness`].
     Cosignature,
-    /// The id of a genesis document, by a founder; see [`bizra_domain::chain`], as for the next two.
+    /// The id of a genesis document, by a founder; see `bizra_domain::chain`, as for the next two.
     Genesis,
     /// A proposal or vote for a block.
     Ballot,

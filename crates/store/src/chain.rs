@@ -15,7 +15,7 @@ const PAGE_BYTES: usize = 64 << 10;
 /// All but the blocks and the write-ahead log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct KeptChain {
-    /// The [membership](bizra_p2p::membership::MemberView::term) that this belongs to.
+    /// The membership term (`MemberView::term`) that this belongs to.
     pub term: u64,
     /// The document that founded the federation, or the draft that this node signed.
     pub genesis: Option<SignedGenesis>,

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bizra_agents::place::{AgentRecord, Place};
-use bizra_agents::sandbox::{Completion, Host, HostAnswer};
+use bizra_agents::turn::{Completion, Host, HostAnswer};
 use bizra_domain::gossip::roster::transport_key;
 use bizra_domain::inference::request::RawRequest;
 use bizra_domain::pattern::view::{Filter, Near, Query};

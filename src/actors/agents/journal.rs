@@ -6,11 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
 use bizra_agents::place::{AgentReply, Changes, JournalRow, Place, PlaceRules};
-use bizra_agents::sandbox::Code;
 use bizra_config::AgentsConfig;
 use bizra_store::{RowBatch, RowTable, Store, StoreError};
 use tokio::sync::{Mutex, Notify, broadcast};
 
+use super::sandboxes::Code;
 use super::{TICK, unavailable};
 use crate::actor::{joined, run_blocking};
 
@@ -154,9 +154,9 @@ fn batch(place: &Place, changes: &Changes, code: Option<&Code>) -> RowBatch {
     let (before, after) = (place.codes(&none), place.codes(changes));
     before.difference(&after).for_each(|digest| batch.remove(RowTable::AgentCode, *digest));
     if let Some(code) =
-        code.filter(|it| after.contains(it.digest()) && !before.contains(it.digest()))
+        code.filter(|it| after.contains(it.digest.as_str()) && !before.contains(it.digest.as_str()))
     {
-        batch.put(RowTable::AgentCode, code.digest(), &STANDARD.encode(code.bytes()));
+        batch.put(RowTable::AgentCode, &code.digest, &STANDARD.encode(&code.bytes));
     }
     batch
 }

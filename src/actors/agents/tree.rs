@@ -111,9 +111,7 @@ impl ChildProcesses for AgentTree {
             processes: Vec::new(),
             pid: None,
         };
-        let mut all: Vec<_> = self.rows().values().map(describe).collect();
-        all.sort_by(|one, other| one.name.cmp(&other.name));
-        all
+        self.rows().values().map(describe).collect()
     }
 
     fn kill(&self, name: Option<&str>) {

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::{Agent, AgentError};
 use bizra_agents::permit::{Permit, is_signed};
 use bizra_agents::place::{AgentRecord, Changes, HOME, Place, Ticket};
-use bizra_agents::sandbox::{CODE_BYTES_MAX, Code, code_digest};
+use bizra_agents::turn::{CODE_BYTES_MAX, code_digest};
 use bizra_domain::gossip::roster::MemberCard;
 use bizra_p2p::{FrameStream, IncomingFrames, P2pError, P2pNetwork};
 use bizra_proof::id::NodeId;
@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
+use super::sandboxes::Code;
 use super::{CALL_WAIT, NAME, PlaceService, TICK, now_ms, unavailable};
 use crate::actor::joined;
 
@@ -373,7 +374,9 @@ impl PlaceService {
         }
         let code = match self.code(&agent.permit.code).await? {
             Some(code) => code,
-            None => self.guests.compile(fetch_code(&agent.permit.code, frames).await?).await?,
+            None => {
+                self.sandboxes.compile(fetch_code(&agent.permit.code, frames).await?.into()).await?
+            }
         };
         code.check(&grant)
             .map_err(|error| AgentError::Invalid(format!("{error} by agents.visitors")))?;

@@ -1,5 +1,5 @@
 //! Generates with the models of this machine, each in a process of its own: of llama.cpp's server where it is
-//! installed, otherwise of the built-in engine. Both are in `adapters::edge`.
+//! installed, otherwise of the built-in engine. Both are in `bizra_backends::edge`.
 
 mod cache;
 mod history;

@@ -1,4 +1,4 @@
-//! Generates with a model server. What is said to it is in `adapters::model_server`.
+//! Generates with a model server. What is said to it is in `bizra_backends::model_server`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

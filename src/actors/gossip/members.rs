@@ -668,9 +668,8 @@ pub(super) fn node_id(card: &MemberCard) -> String {
 
 /// What the machine is called, or else the node.
 fn machine_name(node_id: &NodeId) -> String {
-    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let name = name.trim();
-    if bizra_proof::identity::is_label(name) { name.to_owned() } else { node_id.short() }
+    let name = bizra_os::machine::hostname();
+    if bizra_proof::identity::is_label(&name) { name } else { node_id.short() }
 }
 
 impl Sight {

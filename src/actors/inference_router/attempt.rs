@@ -1,5 +1,5 @@
 //! Tries backends in order until one answers: each of a tier once, then some again, then the next
-//! tier. Whether and when is decided in `domain::inference`.
+//! tier. Whether and when is decided in `bizra_domain::inference`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Asks the decision model of the meaning gate. The rules are in `domain::gate::meaning`.
+//! Asks the decision model of the meaning gate. The rules are in `bizra_gates::gate::meaning`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,6 +1,6 @@
 //! What the router knows of its backends. All its incarnations share it.
 //!
-//! The rules are in `domain::inference`; here they meet the clock, the lock and those who wait.
+//! The rules are in `bizra_domain::inference`; here they meet the clock, the lock and those who wait.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

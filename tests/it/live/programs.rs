@@ -1,7 +1,8 @@
 //! Programs of other workspace packages, for which cargo sets no `CARGO_BIN_EXE_*`.
 //!
 //! `cargo test --workspace` builds them, also with `--test it`, because each of their packages has an
-//! integration test of that name. With a narrower selection a missing program is built here.
+//! integration test of that name. With a narrower selection a missing program is built here,
+//! but an outdated one is not: use `cargo xtask test`.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,6 +10,10 @@ use std::sync::LazyLock;
 
 /// Path of `bizra`.
 pub(crate) static BIZRA: LazyLock<String> = LazyLock::new(|| built("bizra-cli", "bizra"));
+
+/// Path of `bizra-sandbox`.
+pub(crate) static SANDBOX: LazyLock<String> =
+    LazyLock::new(|| built("bizra-sandbox", "bizra-sandbox"));
 
 fn built(package: &str, name: &str) -> String {
     let path = Path::new(env!("CARGO_BIN_EXE_bizra-api")).with_file_name(name);

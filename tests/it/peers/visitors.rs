@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::Agent;
 use bizra_agents::permit::{Grant, Permit};
-use bizra_agents::sandbox::code_digest;
+use bizra_agents::turn::code_digest;
 use bizra_p2p::FrameStream;
 
 use super::*;

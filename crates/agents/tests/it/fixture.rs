@@ -1,8 +1,7 @@
-//! An agent with a signed permit, and a host that repeats what it is asked.
+//! An agent with a signed permit.
 
 use bizra_agents::agent::Agent;
 use bizra_agents::permit::{Grant, Permit};
-use bizra_agents::sandbox::{Completion, Host, HostAnswer};
 use bizra_proof::identity::{KeyUse, NodeKey};
 
 /// The agent `a0`, `a1` and so on, born at time 0.
@@ -19,32 +18,4 @@ pub(crate) fn agent(number: usize, grant: Grant) -> Agent {
     };
     permit.signature = key.sign(KeyUse::Agent, &permit.statement().unwrap()).signature.to_hex();
     Agent::new(permit, String::new())
-}
-
-pub(crate) struct Echo;
-
-impl Host for Echo {
-    fn generate(&self, text: String, tokens: u64) -> HostAnswer<'_, Completion> {
-        Box::pin(
-            async move { Ok(Completion { text, tokens: tokens + 1, proof: Default::default() }) },
-        )
-    }
-    fn learn(&self, _: String) -> HostAnswer<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-    fn recall(&self, query: String) -> HostAnswer<'_, Vec<String>> {
-        Box::pin(async { Ok(vec![query]) })
-    }
-    fn meet(&self) -> HostAnswer<'_, Vec<(String, String)>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
-    fn fetch(&self, url: url::Url) -> HostAnswer<'_, String> {
-        Box::pin(async { Ok(url.into()) })
-    }
-    fn paths(&self, folder: String) -> HostAnswer<'_, Vec<String>> {
-        self.recall(folder)
-    }
-    fn read(&self, _: String, path: String) -> HostAnswer<'_, String> {
-        Box::pin(async { Ok(path) })
-    }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bizra_agents::agent::{Agent, Event, Letter, Next};
 use bizra_agents::permit::Grant;
 use bizra_agents::place::{AgentRecord, GRACE_MS, Location, Place, PlaceRules, Work};
-use bizra_agents::sandbox::{Effects, TurnError};
+use bizra_agents::turn::{Effects, TurnError};
 use serde_json::json;
 
 use crate::fixture::agent;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bizra_agents::agent::{Event, Next};
 use bizra_agents::permit::Grant;
 use bizra_agents::place::{AgentRecord, Changes, Location, Place, Work};
-use bizra_agents::sandbox::Effects;
+use bizra_agents::turn::Effects;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;

@@ -61,7 +61,7 @@ impl<'i> Measures<'i> {
         Self { content, raw, json, content_type, facts, harm: None, ihsan: None }
     }
 
-    /// Harm in the content, by the patterns of `domain::harm`.
+    /// Harm in the content, by the patterns of `bizra_gates::harm`.
     pub(super) fn harm(&mut self, watch: &mut Stopwatch<'_>) -> Result<&Harm, Overdue> {
         if self.harm.is_none() {
             let text = match self.content_type {

@@ -1,22 +1,21 @@
 //! What a guest can do, and what becomes of one that wants more.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bizra_agents::agent::{Event, Next};
+use bizra_agents::agent::Next;
 use bizra_agents::permit::Grant;
-use bizra_agents::sandbox::{Code, Effects, TURN_FUEL, TurnError};
+use bizra_agents::turn::{TurnError, TurnOutcome, check_imports};
+use bizra_sandbox::{Code, TURN_FUEL};
 
-use crate::fixture::{Echo, agent};
+use crate::fixture::{Echo, turn};
 use crate::puppet::puppet;
 
 fn code(interface: &str) -> Code {
-    Code::compile(puppet(interface).into()).unwrap()
+    Code::compile(puppet(interface).as_bytes()).unwrap()
 }
 
-async fn run(code: &Code, grant: &Grant, order: &str) -> (Effects, Result<Next, TurnError>) {
-    let (agent, event) = (agent(0, grant.clone()), Event::Start(order.to_owned()));
-    code.run(&agent, grant.clone(), &event, Arc::new(Echo), 0, Duration::from_secs(600)).await
+async fn run(code: &Code, grant: &Grant, order: &str) -> TurnOutcome {
+    code.run(turn(grant.clone(), order), Arc::new(Echo)).await
 }
 
 #[tokio::test]
@@ -47,7 +46,7 @@ async fn a_guest_that_wants_too_much_is_stopped_with_the_reason() {
     }
     assert_eq!(run(&code, &grant, "dwell").await.1, Ok(Next::Done("well".into())));
     let poor = Grant { fuel: TURN_FUEL, ..grant };
-    assert_eq!(run(&code, &poor, "d").await.1, Err(TurnError::Spent("fuel")));
+    assert_eq!(run(&code, &poor, "d").await.1, Err(TurnError::Spent("fuel".into())));
 }
 
 #[tokio::test]
@@ -77,12 +76,16 @@ async fn code_that_imports_what_is_not_granted_does_not_run() {
         let import = format!(
             r#"(component (import "bizra:agent/{interface}@0.1.0" (instance (export "{function}" (func (result u64)))))"#
         );
-        let code = Code::compile(puppet("storage").replace("(component", &import).into()).unwrap();
-        assert!(code.check(&Grant::default()).is_err());
-        assert_eq!(code.check(&Grant { clock: true, random: true, ..Grant::default() }), Ok(()));
+        let code =
+            Code::compile(puppet("storage").replace("(component", &import).as_bytes()).unwrap();
+        assert!(check_imports(code.imports(), &Grant::default()).is_err());
+        assert_eq!(
+            check_imports(code.imports(), &Grant { clock: true, random: true, ..Grant::default() }),
+            Ok(())
+        );
     }
     for text in ["", "(module)", "(component)", &puppet("sockets")] {
-        assert!(Code::compile(text.into()).is_err(), "{text}");
+        assert!(Code::compile(text.as_bytes()).is_err(), "{text}");
     }
 }
 
@@ -103,7 +106,7 @@ async fn only_granted_hosts_and_folders_are_read() {
     let (_, next) = run(&code("files"), &grant, "ca.txt").await;
     assert!(matches!(next, Ok(Next::Reply(text)) if text.contains("`folders`")));
     let (_, next) = run(&web, &Grant { bytes: 1050, ..grant }, "chttp://example.org/").await;
-    assert_eq!(next, Err(TurnError::Spent("bytes")));
+    assert_eq!(next, Err(TurnError::Spent("bytes".into())));
 }
 
 #[tokio::test]
@@ -111,5 +114,5 @@ async fn a_model_writes_no_more_than_is_left() {
     let (code, grant) = (code("model"), |tokens| Grant { tokens, ..Grant::default() });
     assert_eq!(run(&code, &grant(100), "chi").await.0.usage.tokens, 5);
     assert_eq!(run(&code, &grant(3), "chi").await.0.usage.tokens, 3);
-    assert_eq!(run(&code, &grant(1), "chi").await.1, Err(TurnError::Spent("tokens")));
+    assert_eq!(run(&code, &grant(1), "chi").await.1, Err(TurnError::Spent("tokens".into())));
 }

@@ -2,34 +2,32 @@
 //!
 //! An agent has no instance between turns. So an idle agent costs its checkpoint and nothing else, and a turn
 //! that fails leaves nothing to clean up.
+#![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bindings::bizra::agent as wit;
-use bizra_proof::digest::domain_separated_digest;
+use bizra_agents::agent::{
+    AgentError, Event, Next, TEXT_BYTES_MAX, clip, entry_bytes, storage_bytes,
+};
+use bizra_agents::permit::Grant;
+use bizra_agents::turn::{
+    CODE_BYTES_MAX, Effects, Host, Turn, TurnError, TurnOutcome, check_imports,
+};
 use bizra_proof::envelope::PARENTS_MAX;
 use tokio::task::coop::consume_budget;
 use wasmtime::component::{Component, HasSelf, Linker};
 use wasmtime::{Config, Engine, ResourceLimiter, Store, Trap, ensure};
 
-use crate::agent::{Agent, AgentError, AgentLog, Event, Next, TEXT_BYTES_MAX, clip, entry_bytes};
-use crate::permit::{Grant, Usage};
+use self::bindings::bizra::agent as wit;
 
-#[expect(missing_docs, reason = "generated from the WIT file, which has the documentation")]
-pub(crate) mod bindings {
+mod bindings {
     wasmtime::component::bindgen!({
+        path: "../agents/wit",
         imports: { default: async | trappable },
         exports: { default: async },
-        additional_derives: [PartialEq, serde::Serialize, serde::Deserialize],
     });
 }
-
-/// Bytes of a component. One with a Python interpreter has about 20 MiB.
-pub const CODE_BYTES_MAX: usize = 32 << 20;
 
 /// What a turn costs beside its instructions. It is a write to the disk, and agents that only send messages
 /// to each other must run out too.
@@ -47,90 +45,16 @@ const OUTBOX_MAX: usize = 16;
 /// What a request to the place costs at least, in bytes, so that failed ones are not free.
 const REQUEST_BYTES: usize = 1024;
 
-/// What the place answers, or why it does not, in words for the guest.
-pub type HostAnswer<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
-
-/// An answer of a model.
-#[derive(Debug)]
-pub struct Completion {
-    /// Its text.
-    pub text: String,
-    /// Tokens of prompt and text.
-    pub tokens: u64,
-    /// Id and content hash of its envelope.
-    pub proof: (String, String),
-}
-
-/// What a place does for a guest. The sandbox has checked the permit before it asks.
-pub trait Host: Send + Sync {
-    /// Asks a model.
-    fn generate(&self, prompt: String, max_tokens: u64) -> HostAnswer<'_, Completion>;
-    /// Adds to pattern memory.
-    fn learn(&self, text: String) -> HostAnswer<'_, ()>;
-    /// Searches pattern memory.
-    fn recall(&self, query: String) -> HostAnswer<'_, Vec<String>>;
-    /// Lists id and name of the other agents that take messages.
-    fn meet(&self) -> HostAnswer<'_, Vec<(String, String)>>;
-    /// Fetches a text.
-    fn fetch(&self, url: url::Url) -> HostAnswer<'_, String>;
-    /// Lists the files of a folder.
-    fn paths(&self, folder: String) -> HostAnswer<'_, Vec<String>>;
-    /// Reads a file, which must be inside the folder.
-    fn read(&self, folder: String, path: String) -> HostAnswer<'_, String>;
-}
-
-/// Why a turn came to nothing.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TurnError {
-    /// An amount of the permit is used up, which ends the agent.
-    #[error("its permit is spent: {0}")]
-    Spent(&'static str),
-    /// The guest trapped, returned an error or took too long.
-    #[error("{0}")]
-    Failed(String),
-}
-
-/// What a turn has done. Usage and log count also when it fails.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Effects {
-    /// The agent's usage, with this turn.
-    pub usage: Usage,
-    /// Its log, with this turn.
-    pub log: AgentLog,
-    /// Its new checkpoint.
-    pub storage: BTreeMap<String, String>,
-    /// See [`Agent::proofs`].
-    pub proofs: Vec<(String, String)>,
-    /// Receiver and text of each message.
-    pub outbox: Vec<(String, String)>,
-}
-
-impl Effects {
-    /// Those of a turn that does nothing.
-    pub fn none(agent: &Agent) -> Self {
-        let (log, storage, proofs) =
-            (agent.log.clone(), agent.storage.clone(), agent.proofs.clone());
-        Self { usage: agent.usage, log, storage, proofs, outbox: Vec::new() }
-    }
-}
-
 /// A compiled component.
 pub struct Code {
-    digest: String,
-    bytes: Vec<u8>,
     imports: Vec<String>,
     linked: bindings::AgentPre<Guest>,
 }
 
 impl fmt::Debug for Code {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Code").field("digest", &self.digest).finish_non_exhaustive()
+        f.debug_struct("Code").field("imports", &self.imports).finish_non_exhaustive()
     }
-}
-
-/// What a permit names a component by.
-pub fn code_digest(bytes: &[u8]) -> String {
-    domain_separated_digest(bytes).to_hex()
 }
 
 impl Code {
@@ -138,7 +62,7 @@ impl Code {
     ///
     /// # Errors
     /// When it is too large, no component, or not of the world `agent`.
-    pub fn compile(bytes: Vec<u8>) -> Result<Self, AgentError> {
+    pub fn compile(bytes: &[u8]) -> Result<Self, AgentError> {
         let compile = || {
             ensure!(bytes.len() <= CODE_BYTES_MAX, "it has more than {CODE_BYTES_MAX} bytes");
             let mut config = Config::new();
@@ -146,13 +70,13 @@ impl Code {
             // The same turn gives the same bytes on every machine.
             config.cranelift_nan_canonicalization(true).relaxed_simd_deterministic(true);
             let engine = Engine::new(&config)?;
-            let component = Component::new(&engine, &bytes)?;
+            let component = Component::new(&engine, bytes)?;
             let mut linker = Linker::new(&engine);
             bindings::Agent::add_to_linker::<_, HasSelf<_>>(&mut linker, |guest| guest)?;
             let linked = bindings::AgentPre::new(linker.instantiate_pre(&component)?)?;
             let kind = component.component_type();
             let imports = kind.imports(&engine).map(|(name, _)| name.to_owned()).collect();
-            Ok(Self { digest: code_digest(&bytes), bytes, imports, linked })
+            Ok(Self { imports, linked })
         };
         compile().map_err(|error: wasmtime::Error| {
             AgentError::Invalid(clip(&format!(
@@ -161,56 +85,21 @@ impl Code {
         })
     }
 
-    /// See [`code_digest`].
-    pub fn digest(&self) -> &str {
-        &self.digest
+    /// Names of the imported interfaces, such as `bizra:agent/model@0.1.0`.
+    pub fn imports(&self) -> &[String] {
+        &self.imports
     }
 
-    /// What it was compiled from. Only this travels: compiled code from elsewhere could do anything.
-    pub fn bytes(&self) -> &[u8] {
-        &self.bytes
-    }
-
-    /// Checks that it imports nothing beyond `grant`.
-    ///
-    /// # Errors
-    /// With the import and the key that would grant it.
-    pub fn check(&self, grant: &Grant) -> Result<(), AgentError> {
-        for import in &self.imports {
-            let key = match import.split(['/', '@']).nth(1) {
-                Some("model") if grant.tokens == 0 => "tokens",
-                Some("patterns") if !grant.patterns => "patterns",
-                Some("messages") if !grant.messages => "messages",
-                Some("web") if grant.hosts.is_empty() => "hosts",
-                Some("files") if grant.folders.is_empty() => "folders",
-                Some("clock") if !grant.clock => "clock",
-                Some("entropy") if !grant.random => "random",
-                _ => continue,
-            };
-            return Err(AgentError::Invalid(format!(
-                "the code imports {import}, but `{key}` is not granted"
-            )));
-        }
-        Ok(())
-    }
-
-    /// Has `agent` handle `event` within `grant` and `limit`. Dropping the future stops the guest.
-    pub async fn run(
-        &self,
-        agent: &Agent,
-        grant: Grant,
-        event: &Event,
-        host: Arc<dyn Host>,
-        now_ms: u64,
-        limit: Duration,
-    ) -> (Effects, Result<Next, TurnError>) {
-        let effects = Effects::none(agent);
+    /// Runs one turn. Dropping the future stops the guest.
+    pub async fn run(&self, turn: Turn, host: Arc<dyn Host>) -> TurnOutcome {
+        let Turn { before: effects, grant, event, now_ms, timeout } = turn;
         // The place may have narrowed its grant since the agent came.
-        if let Err(error) = self.check(&grant) {
+        if let Err(error) = check_imports(&self.imports, &grant) {
             return (effects, Err(TurnError::Failed(error.to_string())));
         }
-        let (total, storage_bytes) = (grant.fuel, agent.storage_bytes());
-        let fuel = total.saturating_sub(agent.usage.fuel).saturating_sub(TURN_FUEL);
+        let (total, used) = (grant.fuel, effects.usage.fuel);
+        let fuel = total.saturating_sub(used).saturating_sub(TURN_FUEL);
+        let storage_bytes = storage_bytes(&effects.storage);
         let guest = Guest { effects, grant, host, now_ms, storage_bytes, memory_bytes: 0 };
         let mut store = Store::new(self.linked.engine(), guest);
         store.limiter(|guest| guest);
@@ -219,8 +108,8 @@ impl Code {
             store.set_fuel(fuel)?;
             store.fuel_async_yield_interval(Some(YIELD_FUEL))?;
             let instance = self.linked.instantiate_async(&mut store).await?;
-            let next =
-                instance.call_handle(&mut store, event).await?.map_err(wasmtime::Error::msg)?;
+            let next = instance.call_handle(&mut store, &event.into()).await?;
+            let next = Next::from(next.map_err(wasmtime::Error::msg)?);
             if let Next::Reply(text) | Next::Go(text) | Next::Done(text) = &next {
                 ensure!(
                     text.len() <= TEXT_BYTES_MAX,
@@ -229,22 +118,51 @@ impl Code {
             }
             Ok(next)
         };
-        let next = match tokio::time::timeout(limit, turn).await {
+        let next = match tokio::time::timeout(timeout, turn).await {
             Ok(next) => next.map_err(|error| explain(&error)),
             Err(_) => Err(TurnError::Failed(format!(
-                "the turn took more than {limit:?} (agents.turn_seconds)"
+                "the turn took more than {timeout:?} (agents.turn_seconds)"
             ))),
         };
         let left = store.get_fuel().unwrap_or(0);
         let mut effects = store.into_data().effects;
-        effects.usage.fuel = total.saturating_sub(left).max(agent.usage.fuel);
+        effects.usage.fuel = total.saturating_sub(left).max(used);
         (effects, next)
+    }
+}
+
+impl From<Event> for wit::types::Event {
+    fn from(event: Event) -> Self {
+        match event {
+            Event::Start(input) => Self::Start(input),
+            Event::Message(it) => {
+                Self::Message(wit::types::Letter { sender: it.sender, text: it.text })
+            }
+            Event::Call(it) => {
+                Self::Call(wit::types::ToolCall { name: it.name, arguments: it.arguments })
+            }
+            Event::Arrived(place) => Self::Arrived(place),
+            Event::TripFailed(reason) => Self::TripFailed(reason),
+            Event::Timer => Self::Timer,
+        }
+    }
+}
+
+impl From<wit::types::Next> for Next {
+    fn from(next: wit::types::Next) -> Self {
+        match next {
+            wit::types::Next::Wait => Self::Wait,
+            wit::types::Next::Reply(text) => Self::Reply(text),
+            wit::types::Next::Sleep(seconds) => Self::Sleep(seconds),
+            wit::types::Next::Go(place) => Self::Go(place),
+            wit::types::Next::Done(result) => Self::Done(result),
+        }
     }
 }
 
 fn explain(error: &wasmtime::Error) -> TurnError {
     match (error.downcast_ref::<Trap>(), error.downcast_ref::<TurnError>()) {
-        (Some(Trap::OutOfFuel), _) => TurnError::Spent("fuel"),
+        (Some(Trap::OutOfFuel), _) => TurnError::Spent("fuel".into()),
         (_, Some(error)) => error.clone(),
         _ => TurnError::Failed(clip(&format!("{error:#}"))),
     }
@@ -268,7 +186,11 @@ impl Guest {
     fn charge(&mut self, bytes: usize) -> wasmtime::Result<()> {
         let usage = &mut self.effects.usage;
         usage.bytes = usage.bytes.saturating_add(bytes as u64);
-        if usage.bytes > self.grant.bytes { Err(TurnError::Spent("bytes").into()) } else { Ok(()) }
+        if usage.bytes > self.grant.bytes {
+            Err(TurnError::Spent("bytes".into()).into())
+        } else {
+            Ok(())
+        }
     }
 
     fn grow(&mut self, bytes: usize) -> wasmtime::Result<bool> {
@@ -344,7 +266,7 @@ impl wit::model::Host for Guest {
         let (before, prompt_tokens) = (self.effects.usage.tokens, prompt.len() as u64 / 4 + 1);
         let left = self.grant.tokens.saturating_sub(before).saturating_sub(prompt_tokens);
         if left == 0 {
-            return Err(TurnError::Spent("tokens").into());
+            return Err(TurnError::Spent("tokens".into()).into());
         }
         let max_tokens = left.min(max_tokens.into());
         // Paid in advance: an answer that is refused or cut off was work too.

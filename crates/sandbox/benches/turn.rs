@@ -2,14 +2,18 @@
 #![expect(clippy::print_stdout, reason = "it prints its figures")]
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use bizra_agents::agent::{Event, Next};
 use bizra_agents::permit::Grant;
-use bizra_agents::sandbox::Code;
+use bizra_sandbox::Code;
 use wasmtime::component::{Component, Linker};
 use wasmtime::{Engine, Store};
 
+use self::bindings::bizra::agent::types::{Event, Next};
+
+mod bindings {
+    wasmtime::component::bindgen!("agent" in "../agents/wit");
+}
 #[path = "../tests/it/fixture.rs"]
 mod fixture;
 #[path = "../tests/it/puppet.rs"]
@@ -22,14 +26,13 @@ async fn main() -> wasmtime::Result<()> {
     let (text, engine) = (puppet::puppet("storage"), Engine::default());
     let (component, mut linker) = (Component::new(&engine, &text)?, Linker::new(&engine));
     linker.define_unknown_imports_as_traps(&component)?;
-    let (bare, code) = (linker.instantiate_pre(&component)?, Code::compile(text.into())?);
-    let (agent, event) = (fixture::agent(0, Grant::default()), Event::Start("dhello".into()));
+    let (bare, code) = (linker.instantiate_pre(&component)?, Code::compile(text.as_bytes())?);
+    let event = Event::Start("dhello".into());
     let mut times = [const { Vec::new() }; 3];
     // In turns, so that a busy machine slows all alike.
     for _ in 0..ROUNDS {
         let start = Instant::now();
-        let (host, limit) = (Arc::new(fixture::Echo), Duration::from_secs(60));
-        code.run(&agent, Grant::default(), &event, host, 0, limit).await.1?;
+        code.run(fixture::turn(Grant::default(), "dhello"), Arc::new(fixture::Echo)).await.1?;
         times[0].push(start.elapsed());
 
         let start = Instant::now();

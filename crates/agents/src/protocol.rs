@@ -1,0 +1,169 @@
+//! Wire protocol between a node and `bizra-sandbox`.
+//!
+//! The node starts `bizra-sandbox serve VERSION` for one component. Standard input is the control socket, a
+//! Unix stream. Each byte on it either carries the descriptor of a new [`Channel`] (`SCM_RIGHTS`), or is a
+//! ping that the sandbox echoes. The sandbox exits when the control socket closes.
+//!
+//! | channel | node sends | sandbox sends |
+//! |---|---|---|
+//! | the first | the component's bytes | [`Compiled`] |
+//! | each later one | a [`Turn`](crate::turn::Turn), then one reply per host call | [`TurnMessage`]s |
+//!
+//! Closing a channel cancels its turn.
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::net::UnixStream;
+
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+use crate::turn::{CODE_BYTES_MAX, Host, TurnOutcome};
+
+/// Protocol version. Raise the suffix when a message changes: the two programs are built separately.
+pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "/1");
+
+/// Exit code of a sandbox that was started with other arguments than `serve` [`VERSION`].
+pub const EXIT_USAGE: u8 = 2;
+
+/// The interfaces that a component imports, or the compiler's error.
+pub type Compiled = Result<Vec<String>, String>;
+
+/// Message from the sandbox during a turn.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum TurnMessage {
+    /// A host call. The guest waits for its reply.
+    Call(HostCall),
+    /// The end of the turn. May overtake a pending call when the turn times out.
+    Done(TurnOutcome),
+}
+
+/// A method of [`Host`] with its arguments. The reply is that method's result.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum HostCall {
+    /// [`Host::generate`].
+    Generate(String, u64),
+    /// [`Host::learn`].
+    Learn(String),
+    /// [`Host::recall`].
+    Recall(String),
+    /// [`Host::meet`].
+    Meet,
+    /// [`Host::fetch`].
+    Fetch(String),
+    /// [`Host::paths`].
+    Paths(String),
+    /// [`Host::read`].
+    Read(String, String),
+}
+
+impl HostCall {
+    /// Calls `host` and encodes the reply.
+    ///
+    /// # Errors
+    /// When the URL of a fetch is invalid, which a working sandbox never sends.
+    pub async fn dispatch(self, host: &dyn Host) -> io::Result<Bytes> {
+        match self {
+            Self::Generate(prompt, max_tokens) => encode(&host.generate(prompt, max_tokens).await),
+            Self::Learn(text) => encode(&host.learn(text).await),
+            Self::Recall(query) => encode(&host.recall(query).await),
+            Self::Meet => encode(&host.meet().await),
+            Self::Fetch(url) => encode(&host.fetch(url.parse().map_err(io::Error::other)?).await),
+            Self::Paths(folder) => encode(&host.paths(folder).await),
+            Self::Read(folder, path) => encode(&host.read(folder, path).await),
+        }
+    }
+}
+
+/// Encodes a message as MessagePack.
+///
+/// # Errors
+/// When the value's `Serialize` fails.
+pub fn encode(message: &impl Serialize) -> io::Result<Bytes> {
+    rmp_serde::to_vec_named(message).map(Bytes::from).map_err(io::Error::other)
+}
+
+/// Decodes a frame written by [`encode`].
+///
+/// # Errors
+/// When the frame holds another type.
+pub fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
+    rmp_serde::from_slice(frame).map_err(io::Error::other)
+}
+
+/// Length-prefixed frames of at most [`CODE_BYTES_MAX`] bytes over a Unix stream.
+#[derive(Debug)]
+pub struct Channel(Framed<tokio::net::UnixStream, LengthDelimitedCodec>);
+
+impl Channel {
+    /// Registers the socket with the current Tokio runtime.
+    ///
+    /// # Errors
+    /// When the system refuses that.
+    pub fn new(socket: UnixStream) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        let socket = tokio::net::UnixStream::from_std(socket)?;
+        Ok(Self(
+            LengthDelimitedCodec::builder().max_frame_length(CODE_BYTES_MAX).new_framed(socket),
+        ))
+    }
+
+    /// Sends one frame.
+    ///
+    /// # Errors
+    /// When the frame is too long or the peer has closed the channel.
+    pub async fn send(&mut self, frame: Bytes) -> io::Result<()> {
+        self.0.send(frame).await
+    }
+
+    /// Receives one frame. Cancel safe.
+    ///
+    /// # Errors
+    /// When the frame is too long or the peer has closed the channel.
+    pub async fn receive(&mut self) -> io::Result<Bytes> {
+        Ok(self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)??.freeze())
+    }
+}
+
+/// Passes one end of a channel over the control socket.
+///
+/// # Errors
+/// As `sendmsg(2)`.
+pub fn send_channel(control: BorrowedFd<'_>, channel: &UnixStream) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let (descriptors, mut ancillary) = ([channel.as_fd()], SendAncillaryBuffer::new(&mut space));
+    ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
+    sendmsg(control, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty())?;
+    Ok(())
+}
+
+/// Blocks until the node passes a channel, and echoes pings meanwhile.
+///
+/// # Errors
+/// When the control socket closes.
+pub fn receive_channel(control: BorrowedFd<'_>) -> io::Result<UnixStream> {
+    loop {
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let (mut byte, mut ancillary) = ([0], RecvAncillaryBuffer::new(&mut space));
+        let received = rustix::io::retry_on_intr(|| {
+            recvmsg(control, &mut [IoSliceMut::new(&mut byte)], &mut ancillary, RecvFlags::empty())
+        })?;
+        if received.bytes == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if let Some(RecvAncillaryMessage::ScmRights(mut descriptors)) = ancillary.drain().next()
+            && let Some(channel) = descriptors.next()
+        {
+            return Ok(channel.into());
+        }
+        rustix::io::write(control, &byte)?;
+    }
+}

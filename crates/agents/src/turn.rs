@@ -1,0 +1,127 @@
+//! One turn of an agent: its input, the host calls it may make, and its effects.
+
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::time::Duration;
+
+use bizra_proof::digest::domain_separated_digest;
+use serde::{Deserialize, Serialize};
+
+use crate::agent::{Agent, AgentError, AgentLog, Event, Next};
+use crate::permit::{Grant, Usage};
+
+/// Bytes of a component. One with a Python interpreter has about 20 MiB.
+pub const CODE_BYTES_MAX: usize = 32 << 20;
+
+/// Input of a turn.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Turn {
+    /// State of the agent before the turn; see [`Effects::none`].
+    pub before: Effects,
+    /// Capabilities and limits at this node.
+    pub grant: Grant,
+    /// The event to handle.
+    pub event: Event,
+    /// Start of the turn, in Unix milliseconds.
+    pub now_ms: u64,
+    /// Wall-clock limit, including host calls.
+    pub timeout: Duration,
+}
+
+/// Result of a turn.
+pub type TurnOutcome = (Effects, Result<Next, TurnError>);
+
+/// What the place answers, or why it does not, in words for the guest.
+pub type HostAnswer<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
+
+/// An answer of a model.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Completion {
+    /// Its text.
+    pub text: String,
+    /// Tokens of prompt and text.
+    pub tokens: u64,
+    /// Id and content hash of its envelope.
+    pub proof: (String, String),
+}
+
+/// What a place does for a guest. The sandbox has checked the permit before it asks.
+pub trait Host: Send + Sync {
+    /// Asks a model.
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostAnswer<'_, Completion>;
+    /// Adds to pattern memory.
+    fn learn(&self, text: String) -> HostAnswer<'_, ()>;
+    /// Searches pattern memory.
+    fn recall(&self, query: String) -> HostAnswer<'_, Vec<String>>;
+    /// Lists id and name of the other agents that take messages.
+    fn meet(&self) -> HostAnswer<'_, Vec<(String, String)>>;
+    /// Fetches a text.
+    fn fetch(&self, url: url::Url) -> HostAnswer<'_, String>;
+    /// Lists the files of a folder.
+    fn paths(&self, folder: String) -> HostAnswer<'_, Vec<String>>;
+    /// Reads a file, which must be inside the folder.
+    fn read(&self, folder: String, path: String) -> HostAnswer<'_, String>;
+}
+
+/// Why a turn came to nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum TurnError {
+    /// An amount of the permit is used up, which ends the agent.
+    #[error("its permit is spent: {0}")]
+    Spent(String),
+    /// The guest trapped, returned an error or took too long.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// What a turn has done. Usage and log count also when it fails.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Effects {
+    /// The agent's usage, with this turn.
+    pub usage: Usage,
+    /// Its log, with this turn.
+    pub log: AgentLog,
+    /// Its new checkpoint.
+    pub storage: BTreeMap<String, String>,
+    /// See [`Agent::proofs`].
+    pub proofs: Vec<(String, String)>,
+    /// Receiver and text of each message.
+    pub outbox: Vec<(String, String)>,
+}
+
+impl Effects {
+    /// Those of a turn that does nothing.
+    pub fn none(agent: &Agent) -> Self {
+        let (log, storage, proofs) =
+            (agent.log.clone(), agent.storage.clone(), agent.proofs.clone());
+        Self { usage: agent.usage, log, storage, proofs, outbox: Vec::new() }
+    }
+}
+
+/// What a permit names a component by.
+pub fn code_digest(bytes: &[u8]) -> String {
+    domain_separated_digest(bytes).to_hex()
+}
+
+/// Checks that `grant` allows every interface in `imports`.
+///
+/// # Errors
+/// [`AgentError::Invalid`] with the import and the key that would grant it.
+pub fn check_imports(imports: &[String], grant: &Grant) -> Result<(), AgentError> {
+    for import in imports {
+        let key = match import.split(['/', '@']).nth(1) {
+            Some("model") if grant.tokens == 0 => "tokens",
+            Some("patterns") if !grant.patterns => "patterns",
+            Some("messages") if !grant.messages => "messages",
+            Some("web") if grant.hosts.is_empty() => "hosts",
+            Some("files") if grant.folders.is_empty() => "folders",
+            Some("clock") if !grant.clock => "clock",
+            Some("entropy") if !grant.random => "random",
+            _ => continue,
+        };
+        return Err(AgentError::Invalid(format!(
+            "the code imports {import}, but `{key}` is not granted"
+        )));
+    }
+    Ok(())
+}

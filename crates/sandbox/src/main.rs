@@ -1,0 +1,172 @@
+//! `bizra-sandbox`: compiles one WebAssembly component and runs its turns for a node. See
+//! [`bizra_agents::protocol`].
+#![deny(clippy::unwrap_used, clippy::expect_used)]
+
+use std::future::poll_fn;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::pin::pin;
+use std::process::ExitCode;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+
+use bizra_agents::protocol::{
+    Channel, Compiled, EXIT_USAGE, HostCall, TurnMessage, VERSION, decode, encode, receive_channel,
+};
+use bizra_agents::turn::{Completion, Host, HostAnswer};
+use bizra_sandbox::Code;
+use bytes::Bytes;
+use rustix::process::{Resource, Rlimit, setrlimit};
+use serde::de::DeserializeOwned;
+use tokio::sync::{mpsc, oneshot};
+
+const HELP: &str = "\
+Runs the WebAssembly agents of a bizra node. The node starts this program by itself: keep it
+beside bizra-api or in the PATH, or set agents.sandbox. To start an agent: bizra agent --help";
+
+/// The component, set by the first channel.
+static CODE: OnceLock<Code> = OnceLock::new();
+
+fn main() -> ExitCode {
+    let args: Vec<_> = std::env::args_os().skip(1).collect();
+    let args: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
+    let (written, code) = match args[..] {
+        ["serve", VERSION] => (serve(), 0),
+        ["--version" | "-V"] => {
+            (writeln!(io::stdout(), "bizra-sandbox {}", env!("CARGO_PKG_VERSION")), 0)
+        }
+        ["--help" | "-h"] => (writeln!(io::stdout(), "{HELP}"), 0),
+        _ => (writeln!(io::stderr(), "{HELP}"), EXIT_USAGE),
+    };
+    if let Err(error) = written {
+        let _ = writeln!(io::stderr(), "{error}");
+        return ExitCode::FAILURE;
+    }
+    code.into()
+}
+
+/// Serves each channel on its own thread until the node closes the control socket. This thread keeps its
+/// priority, so that it answers pings while guests starve.
+fn serve() -> io::Result<()> {
+    setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
+    // Out of memory, the kernel should pick this process rather than the node or an engine.
+    #[cfg(target_os = "linux")]
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    // After a panic in wasmtime no other guest of this process can be trusted. The node restarts it.
+    std::panic::set_hook(Box::new(|panic| {
+        let _ = writeln!(io::stderr(), "{panic}");
+        std::process::abort();
+    }));
+    while let Ok(socket) = receive_channel(io::stdin().as_fd()) {
+        // On an error the channel closes, which the node handles.
+        thread::Builder::new().spawn(move || serve_channel(socket))?;
+    }
+    Ok(())
+}
+
+fn serve_channel(socket: UnixStream) -> io::Result<()> {
+    // Elsewhere this would lower the priority of the whole process.
+    #[cfg(target_os = "linux")]
+    let _ = rustix::process::nice(19);
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let mut channel = Channel::new(socket)?;
+        match CODE.get() {
+            Some(code) => run_turn(code, channel).await,
+            None => {
+                let compiled: Compiled = Code::compile(&channel.receive().await?)
+                    .map(|code| CODE.get_or_init(|| code).imports().to_vec())
+                    .map_err(|error| error.to_string());
+                channel.send(encode(&compiled)?).await
+            }
+        }
+    })
+}
+
+async fn run_turn(code: &Code, mut channel: Channel) -> io::Result<()> {
+    let turn = decode(&channel.receive().await?)?;
+    #[cfg(target_os = "linux")]
+    run_when_idle();
+    let (sender, mut calls) = mpsc::channel(1);
+    let mut guest = pin!(code.run(turn, Arc::new(RemoteHost(sender))));
+    // An engine's threads yield while they wait for each other, and a guest would keep the core for a
+    // whole time slice.
+    let mut guest = poll_fn(|context| {
+        let polled = guest.as_mut().poll(context);
+        if polled.is_pending() {
+            thread::yield_now();
+        }
+        polled
+    });
+    let mut waiting = None;
+    loop {
+        tokio::select! {
+            outcome = &mut guest => return channel.send(encode(&TurnMessage::Done(outcome))?).await,
+            Some((call, reply)) = calls.recv() => {
+                waiting = Some(reply);
+                channel.send(encode(&TurnMessage::Call(call))?).await?;
+            }
+            // Also read while no call is pending, to notice that the node has cancelled the turn.
+            frame = channel.receive() => {
+                let (frame, reply) = (frame?, waiting.take().ok_or(io::ErrorKind::InvalidData)?);
+                let _ = reply.send(frame);
+            }
+        }
+    }
+}
+
+/// Gives this thread the policy `SCHED_IDLE` (sched(7)). With a low priority alone its core counts as busy, and the
+/// threads of an engine are woken on one core together.
+#[cfg(target_os = "linux")]
+fn run_when_idle() {
+    use thread_priority::{NormalThreadSchedulePolicy, ThreadPriority, ThreadSchedulePolicy};
+    let _ = thread_priority::set_thread_priority_and_policy(
+        thread_priority::thread_native_id(),
+        ThreadPriority::Min,
+        ThreadSchedulePolicy::Normal(NormalThreadSchedulePolicy::Idle),
+    );
+}
+
+/// Forwards host calls to the node.
+struct RemoteHost(mpsc::Sender<(HostCall, oneshot::Sender<Bytes>)>);
+
+impl RemoteHost {
+    fn call<T: DeserializeOwned>(&self, call: HostCall) -> HostAnswer<'_, T> {
+        Box::pin(async {
+            let (sender, reply) = oneshot::channel();
+            self.0.send((call, sender)).await.map_err(|error| error.to_string())?;
+            let frame = reply.await.map_err(|error| error.to_string())?;
+            decode(&frame).map_err(|error| error.to_string())?
+        })
+    }
+}
+
+impl Host for RemoteHost {
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostAnswer<'_, Completion> {
+        self.call(HostCall::Generate(prompt, max_tokens))
+    }
+
+    fn learn(&self, text: String) -> HostAnswer<'_, ()> {
+        self.call(HostCall::Learn(text))
+    }
+
+    fn recall(&self, query: String) -> HostAnswer<'_, Vec<String>> {
+        self.call(HostCall::Recall(query))
+    }
+
+    fn meet(&self) -> HostAnswer<'_, Vec<(String, String)>> {
+        self.call(HostCall::Meet)
+    }
+
+    fn fetch(&self, url: url::Url) -> HostAnswer<'_, String> {
+        self.call(HostCall::Fetch(url.into()))
+    }
+
+    fn paths(&self, folder: String) -> HostAnswer<'_, Vec<String>> {
+        self.call(HostCall::Paths(folder))
+    }
+
+    fn read(&self, folder: String, path: String) -> HostAnswer<'_, String> {
+        self.call(HostCall::Read(folder, path))
+    }
+}

@@ -1,0 +1,169 @@
+//! The sandbox processes of the agents actor, one per component. They outlive the actor's incarnations, because
+//! compiling a large component takes many seconds.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bizra_agents::agent::AgentError;
+use bizra_agents::permit::Grant;
+use bizra_agents::place::CODES_MAX;
+use bizra_agents::turn::{check_imports, code_digest};
+use bizra_config::AgentsConfig;
+use bytes::Bytes;
+
+use super::NAME;
+use crate::actor::{ChildProcesses, joined, run_blocking};
+use crate::adapters::sandbox::{Sandbox, SandboxProgram};
+use crate::messages::supervisor::{ActorFailure, ActorInfo, ActorState, FAILURES_MAX};
+
+/// Keep-alive of a process that no agent here needs: one may be on its way.
+const UNUSED_TIME: Duration = Duration::from_secs(300);
+
+/// A component, compiled in its sandbox process.
+#[derive(Debug)]
+pub(super) struct Code {
+    pub(super) digest: String,
+    /// The source. Only this travels: compiled code from elsewhere could do anything.
+    pub(super) bytes: Bytes,
+    pub(super) sandbox: Sandbox,
+    imports: Vec<String>,
+}
+
+impl Code {
+    /// Checks that the component imports nothing beyond `grant`.
+    pub(super) fn check(&self, grant: &Grant) -> Result<(), AgentError> {
+        check_imports(&self.imports, grant)
+    }
+}
+
+#[derive(Debug)]
+struct SandboxEntry {
+    code: Arc<Code>,
+    started: Instant,
+    used: Instant,
+    restarts: u64,
+    /// Exits of earlier processes, newest first.
+    failures: Vec<ActorFailure>,
+}
+
+impl SandboxEntry {
+    fn name(&self) -> String {
+        // An agent's name has no colon.
+        format!("{NAME}:sandbox:{:.8}", self.code.digest)
+    }
+
+    fn is_running(&self) -> bool {
+        self.code.sandbox.exit().is_none()
+    }
+
+    /// Exits of this process and earlier ones, newest first.
+    fn failures(&self) -> Vec<ActorFailure> {
+        let last = self.code.sandbox.exit().map(|it| ActorFailure {
+            class: "error",
+            text: it.reason.clone(),
+            at_ms: it.at_ms,
+        });
+        last.into_iter().chain(self.failures.iter().cloned()).take(FAILURES_MAX).collect()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Sandboxes {
+    pub(super) program: SandboxProgram,
+    /// At most [`CODES_MAX`], the least recently used first.
+    entries: Mutex<VecDeque<SandboxEntry>>,
+    compiler: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Sandboxes {
+    pub(super) fn new(config: &AgentsConfig) -> Self {
+        Self {
+            program: SandboxProgram::new(config.sandbox.clone()),
+            entries: Mutex::default(),
+            compiler: Arc::default(),
+        }
+    }
+
+    fn entries(&self) -> MutexGuard<'_, VecDeque<SandboxEntry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The component with this digest, if its process runs.
+    pub(super) fn find(&self, digest: &str) -> Option<Arc<Code>> {
+        let mut entries = self.entries();
+        let at = entries.iter().position(|it| it.code.digest == digest && it.is_running())?;
+        let entry = entries.remove(at)?;
+        let code = Arc::clone(&entry.code);
+        entries.push_back(SandboxEntry { used: Instant::now(), ..entry });
+        Some(code)
+    }
+
+    /// Stops idle processes whose digest is not `needed`.
+    pub(super) fn retain(&self, needed: &BTreeSet<&str>) {
+        self.entries().retain(|it| {
+            needed.contains(it.code.digest.as_str()) || it.used.elapsed() < UNUSED_TIME
+        });
+    }
+
+    /// Starts the process for a component unless it runs. Compiles one component at a time.
+    pub(super) async fn compile(self: &Arc<Self>, bytes: Bytes) -> Result<Arc<Code>, AgentError> {
+        let (permit, this) = (Arc::clone(&self.compiler).lock_owned().await, Arc::clone(self));
+        // Continues when the caller leaves, so that a retry of a trip or launch that timed out finds the result.
+        let compiled = tokio::spawn(async move {
+            let _permit = permit;
+            let (digest, bytes) = run_blocking(move || (code_digest(&bytes), bytes)).await;
+            if let Some(code) = this.find(&digest) {
+                return Ok(code);
+            }
+            let program = this.program.path().await?;
+            let (sandbox, imports) = Sandbox::start(&program, bytes.clone()).await?;
+            let code = Arc::new(Code { digest, bytes, sandbox, imports });
+            this.insert(Arc::clone(&code));
+            Ok(code)
+        });
+        joined(compiled.await).await
+    }
+
+    fn insert(&self, code: Arc<Code>) {
+        let mut entries = self.entries();
+        let previous = entries.iter().position(|it| it.code.digest == code.digest);
+        let previous = previous.and_then(|at| entries.remove(at));
+        let (restarts, failures) =
+            previous.map(|it| (it.restarts + 1, it.failures())).unwrap_or_default();
+        if entries.len() == CODES_MAX {
+            entries.pop_front();
+        }
+        let now = Instant::now();
+        entries.push_back(SandboxEntry { code, started: now, used: now, restarts, failures });
+    }
+}
+
+impl ChildProcesses for Sandboxes {
+    fn list(&self) -> Vec<ActorInfo> {
+        let describe = |entry: &SandboxEntry| ActorInfo {
+            name: entry.name().as_str().into(),
+            state: if entry.is_running() { ActorState::Running } else { ActorState::Stopped },
+            incarnation: entry.restarts + 1,
+            uptime: entry.is_running().then(|| entry.started.elapsed()),
+            restarts: entry.restarts,
+            waiting: 0,
+            waiting_max: 0,
+            handling: None,
+            handled: Vec::new(),
+            is_critical: false,
+            failures: entry.failures(),
+            children: Vec::new(),
+            callers: BTreeMap::new(),
+            processes: Vec::new(),
+            pid: entry.code.sandbox.pid().filter(|_| entry.is_running()),
+        };
+        self.entries().iter().map(describe).collect()
+    }
+
+    fn kill(&self, name: Option<&str>) {
+        for entry in self.entries().iter().filter(|it| name.is_none_or(|name| name == it.name())) {
+            entry.code.sandbox.kill();
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Client of `bizra-sandbox`: one child process per component. See [`bizra_agents::protocol`].
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bizra_agents::agent::AgentError;
+use bizra_agents::protocol::{
+    Channel, Compiled, EXIT_USAGE, TurnMessage, VERSION, decode, encode, send_channel,
+};
+use bizra_agents::turn::{CODE_BYTES_MAX, Host, Turn, TurnOutcome};
+use bizra_os::{clock, program};
+use bytes::Bytes;
+use rustix::io::Errno;
+use tokio::io::{AsyncReadExt, Interest};
+use tokio::net::UnixStream;
+use tokio::process::{Child, Command};
+use tokio::sync::{Mutex, Notify, SetOnce};
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::warn;
+
+const PROGRAM: &str = "bizra-sandbox";
+const INSTALL: &str = "in the source folder, run: cargo build --release --workspace --bin bizra-sandbox (or: cargo install --locked --path crates/sandbox)";
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A sandbox that misses a ping, or overruns a turn's timeout, by this much counts as frozen.
+const FROZEN_AFTER: Duration = Duration::from_secs(5);
+
+/// Limit for compiling one component: forty times what one with a Python interpreter takes.
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Bytes of standard error that go into the exit reason.
+const STDERR_BYTES_MAX: u64 = 300;
+
+/// Path and modification time.
+type FileVersion = (PathBuf, SystemTime);
+
+/// Locates the program and checks that it speaks this node's protocol.
+#[derive(Debug)]
+pub struct SandboxProgram {
+    configured: Option<PathBuf>,
+    /// The last file that was tried, and what was wrong with it.
+    probed: Mutex<Option<(FileVersion, Option<String>)>>,
+}
+
+impl SandboxProgram {
+    /// Without a configured path it is looked for beside this executable, then in the `PATH`.
+    pub fn new(configured: Option<PathBuf>) -> Self {
+        Self { configured, probed: Mutex::default() }
+    }
+
+    /// The path of a working program. Looked up anew each time, so that installing it needs no restart.
+    ///
+    /// # Errors
+    /// [`AgentError::NoSandbox`] with the install command if it is missing, outdated or broken;
+    /// [`AgentError::Unavailable`] if no process can be started at present.
+    pub async fn path(&self) -> Result<PathBuf, AgentError> {
+        let unusable = |problem: &str| {
+            AgentError::NoSandbox(format!(
+                "agents need the program {PROGRAM}, which {problem}; {INSTALL}"
+            ))
+        };
+        let (found, missing) = match &self.configured {
+            Some(path) => (program::find(path), "is not at the path in agents.sandbox"),
+            None => (program::find_sibling(PROGRAM), "is not beside bizra-api or in the PATH"),
+        };
+        let path = found.ok_or_else(|| unusable(missing))?;
+        let file =
+            (path.clone(), path.metadata().and_then(|it| it.modified()).map_err(cannot_start)?);
+        let mut probed = self.probed.lock().await;
+        let problem = match &*probed {
+            Some((known, problem)) if *known == file => problem,
+            _ => &probed.insert((file, probe(&path).await.map_err(cannot_start)?)).1,
+        };
+        problem.as_deref().map_or(Ok(path), |problem| Err(unusable(problem)))
+    }
+}
+
+/// Starts the program without a control socket. A working one exits at once, with success.
+async fn probe(program: &Path) -> io::Result<Option<String>> {
+    let mut command = command(program);
+    let status =
+        match timeout(FROZEN_AFTER, command.stdin(Stdio::null()).stderr(Stdio::null()).status())
+            .await?
+        {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
+                return Ok(Some("is no program for this system".to_owned()));
+            }
+            status => status?,
+        };
+    Ok(match status.code() {
+        Some(0) => None,
+        Some(code) if code == i32::from(EXIT_USAGE) => {
+            Some("has another version than this node".to_owned())
+        }
+        _ => Some(format!("does not start ({status})")),
+    })
+}
+
+fn command(program: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.args(["serve", VERSION]).stdout(Stdio::null()).kill_on_drop(true);
+    // The node's environment may hold API keys, and Ctrl-C in the terminal is for the node, which finishes
+    // its work first.
+    command.env_clear().process_group(0);
+    command
+}
+
+fn cannot_start(error: io::Error) -> AgentError {
+    AgentError::Unavailable(format!("cannot start {PROGRAM}: {error}"))
+}
+
+/// Exit of a sandbox process.
+#[derive(Debug)]
+pub struct SandboxExit {
+    code: Option<i32>,
+    /// Exit status or signal, with the beginning of standard error.
+    pub reason: String,
+    /// Time of the exit, in Unix milliseconds.
+    pub at_ms: u64,
+}
+
+/// A sandbox process. Dropping it kills the process.
+#[derive(Debug)]
+pub struct Sandbox {
+    pid: Option<u32>,
+    shared: Arc<Shared>,
+    _monitor: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    control: UnixStream,
+    kill: Notify,
+    exit: SetOnce<SandboxExit>,
+}
+
+impl Sandbox {
+    /// Starts a process and compiles `component` in it. Returns it with the imported interfaces.
+    ///
+    /// # Errors
+    /// [`AgentError::Invalid`] if the component is rejected or takes over ten minutes; otherwise as [`Sandbox::run`].
+    pub async fn start(
+        program: &Path,
+        component: Bytes,
+    ) -> Result<(Self, Vec<String>), AgentError> {
+        if component.len() > CODE_BYTES_MAX {
+            return Err(AgentError::Invalid(format!(
+                "the code has more than {CODE_BYTES_MAX} bytes"
+            )));
+        }
+        let sandbox = Self::spawn(program).map_err(cannot_start)?;
+        let compile = async |mut channel: Channel| {
+            channel.send(component).await?;
+            decode::<Compiled>(&channel.receive().await?)
+        };
+        let imports = sandbox.exchange(COMPILE_TIMEOUT, AgentError::Invalid, compile).await?;
+        Ok((sandbox, imports.map_err(AgentError::Invalid)?))
+    }
+
+    fn spawn(program: &Path) -> io::Result<Self> {
+        let (control, theirs) = std::os::unix::net::UnixStream::pair()?;
+        control.set_nonblocking(true)?;
+        let control = UnixStream::from_std(control)?;
+        let child = command(program).stdin(OwnedFd::from(theirs)).stderr(Stdio::piped()).spawn()?;
+        let shared = Arc::new(Shared { control, kill: Notify::new(), exit: SetOnce::new() });
+        let pid = child.id();
+        let monitor = tokio::spawn(monitor(child, Arc::clone(&shared)));
+        Ok(Self { pid, shared, _monitor: AbortOnDropHandle::new(monitor) })
+    }
+
+    /// Runs a turn and serves its host calls. Dropping the future stops the guest.
+    ///
+    /// # Errors
+    /// [`AgentError::Crashed`] if the process was killed by a signal or froze, and [`AgentError::Unavailable`]
+    /// if it or the node ran out of threads or descriptors.
+    pub async fn run(&self, turn: &Turn, host: &dyn Host) -> Result<TurnOutcome, AgentError> {
+        let run = async |mut channel: Channel| {
+            channel.send(encode(turn)?).await?;
+            let mut frame = channel.receive().await?;
+            loop {
+                let call = match decode(&frame)? {
+                    TurnMessage::Done(outcome) => return Ok(outcome),
+                    TurnMessage::Call(call) => call,
+                };
+                frame = tokio::select! {
+                    reply = call.dispatch(host) => {
+                        // Fails if the turn has just timed out; its outcome can still be read.
+                        let _ = channel.send(reply?).await;
+                        channel.receive().await?
+                    }
+                    frame = channel.receive() => frame?,
+                };
+            }
+        };
+        // The sandbox enforces the timeout itself, so lateness means that it or the whole machine stalled.
+        self.exchange(turn.timeout.saturating_add(FROZEN_AFTER), AgentError::Crashed, run).await
+    }
+
+    /// Runs `talk` on a new channel. A process that breaks off or exceeds `limit` is killed.
+    async fn exchange<T>(
+        &self,
+        limit: Duration,
+        late: fn(String) -> AgentError,
+        talk: impl AsyncFnOnce(Channel) -> io::Result<T>,
+    ) -> Result<T, AgentError> {
+        let (channel, theirs) = std::os::unix::net::UnixStream::pair()
+            .and_then(|(ours, theirs)| Ok((Channel::new(ours)?, theirs)))
+            .map_err(|error| AgentError::Unavailable(error.to_string()))?;
+        let control = &self.shared.control;
+        let exchange = async {
+            control.async_io(Interest::WRITABLE, || send_channel(control.as_fd(), &theirs)).await?;
+            // Otherwise the channel would stay open when the process dies.
+            drop(theirs);
+            talk(channel).await
+        };
+        let is_late = match timeout(limit, exchange).await {
+            Ok(Ok(result)) => return Ok(result),
+            failed => failed.is_err(),
+        };
+        self.kill();
+        let SandboxExit { code, reason, .. } = self.shared.exit.wait().await;
+        Err(match code {
+            _ if is_late => late(format!("the sandbox took more than {limit:?}")),
+            // No guest can make the program exit in an orderly way.
+            Some(_) => AgentError::Unavailable(format!("the sandbox ended ({reason})")),
+            None => AgentError::Crashed(reason.clone()),
+        })
+    }
+
+    /// Process id.
+    pub fn pid(&self) -> Option<u32> {
+        self.pid
+    }
+
+    /// The exit of the process; `None` while it runs.
+    pub fn exit(&self) -> Option<&SandboxExit> {
+        self.shared.exit.get()
+    }
+
+    /// Kills the process with `SIGKILL`, without waiting.
+    pub fn kill(&self) {
+        self.shared.kill.notify_one();
+    }
+}
+
+/// Waits until the process exits, freezes or is to be killed, and reaps it.
+async fn monitor(mut child: Child, shared: Arc<Shared>) {
+    let pid = child.id();
+    let is_frozen = tokio::select! {
+        _ = child.wait() => false,
+        () = shared.kill.notified() => false,
+        Ok(()) = until_frozen(&shared.control) => true,
+    };
+    let _ = child.start_kill();
+    let status = child.wait().await;
+    let mut stderr = Vec::new();
+    if let Some(pipe) = child.stderr.take() {
+        // A wrapper script may have left a process behind that holds the pipe.
+        let _ = timeout(PING_INTERVAL, pipe.take(STDERR_BYTES_MAX).read_to_end(&mut stderr)).await;
+    }
+    let code = status.as_ref().ok().and_then(std::process::ExitStatus::code);
+    let status = match status {
+        _ if is_frozen => format!("no answer to a ping for {FROZEN_AFTER:?}"),
+        Ok(status) => status.to_string(),
+        Err(error) => error.to_string(),
+    };
+    let reason = format!("{status} {}", String::from_utf8_lossy(&stderr)).trim().to_owned();
+    warn!(pid, reason, "a sandbox process ended; the next turn starts another");
+    let _ = shared.exit.set(SandboxExit { code, reason, at_ms: clock::shown_ms() });
+}
+
+/// Pings until a ping goes unanswered. Fails when the control socket closes.
+async fn until_frozen(control: &UnixStream) -> io::Result<()> {
+    loop {
+        sleep(PING_INTERVAL).await;
+        let ping = async {
+            control.async_io(Interest::WRITABLE, || Ok(rustix::io::write(control, &[0])?)).await?;
+            control.async_io(Interest::READABLE, || Ok(rustix::io::read(control, &mut [0])?)).await
+        };
+        let Ok(echoed) = timeout(FROZEN_AFTER, ping).await else { return Ok(()) };
+        if echoed? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
