@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What it costs that another machine answers, with simulated engines: nodes on this machine, joined by an invitation.
 
-    cargo build --release && python3 tools/federation/speed.py
+    cargo build --profile dist && python3 tools/federation/speed.py
 
 Asks a member through another node and directly, by turns, and prints medians; then the throughput of three members
 over that of one. The engines write a token every 10 ms, two answers at a time.
@@ -112,7 +112,7 @@ def throughput(asker, members):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--programs", type=pathlib.Path, default=ROOT / "target/release")
+    parser.add_argument("--programs", type=pathlib.Path, default=ROOT / "target/dist")
     parser.add_argument("--rounds", type=int, default=50)
     options = parser.parse_args()
     nodes = []
