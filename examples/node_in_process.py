@@ -1,6 +1,6 @@
 """A node in this process answers a prompt, and the proof is checked without it.
 
-    pip install ./bindings/python
+    cargo xtask wheel && pip install target/wheels/bizra-*.whl
     python examples/node_in_process.py
 """
 

@@ -6,9 +6,14 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+mod check;
 mod program;
 mod python;
 mod real_model;
+mod suites;
+
+/// The selection of every dev build. Another one changes the features of dependencies and compiles them again.
+const WORKSPACE: [&str; 3] = ["--workspace", "--all-features", "--locked"];
 
 const HELP: &str = "\
 Development tasks of bizra-omega.
@@ -16,14 +21,17 @@ Development tasks of bizra-omega.
 Usage: cargo xtask <TASK> [-- ARGUMENTS]
 
 Tasks:
-  test        every test: of the workspace, then with a real model and of the Python packages,
-              where there is Python; ARGUMENTS go to cargo test, and the rest is left out
+  check       before a commit: formatting, clippy, and the unit tests of the crates that differ from
+              HEAD, or from the revision in ARGUMENTS
+  test        every test: Rust, Python, and with a real model; prints where the time went.
+              With ARGUMENTS only cargo test runs, as in: cargo xtask test --test it http::stream
   test-model  the answers of a real model beside those of llama.cpp; fetches both, by Python and micromamba
   test-python the tests of the Python packages, against the wheel as it is now
   lint        formatting, clippy and documentation, with warnings as errors
   bench       every benchmark; ARGUMENTS go to cargo bench
   bench-http  the door of the node beside a bare axum server, under wrk; --help has the options
-  wheel       the Python wheel with both programs in it, optimised, in target/wheels; needs Python 3
+  wheel       the Python wheel with the three programs in it, optimised, in target/wheels; then installs
+              it in a clean environment and gets an answer from it; needs Python 3
   renew-engine pins the newest llama.cpp for `bizra engine install`; needs Python 3
   screenshots takes the pictures of the README anew; needs Python 3 and Chromium
   test-images builds the container image and breaks a federation of three; needs Docker and Compose
@@ -53,11 +61,17 @@ fn main() -> ExitCode {
     let rest = args.get(1..).unwrap_or_default();
     let rest = rest.strip_prefix(&["--"]).unwrap_or(rest);
     let steps = match args.first() {
-        Some(&"test") => test(rest),
-        Some(&"test-model") if rest.is_empty() => return real_model::test("real_model"),
-        Some(&"screenshots") if rest.is_empty() => return real_model::test("the_readme_shows"),
-        Some(&"test-python") if rest.is_empty() => return python::test(),
-        Some(&"wheel") if rest.is_empty() => return python::wheel(),
+        Some(&"check") if rest.len() <= 1 => {
+            return report(check::run(rest.first().unwrap_or(&"HEAD")));
+        }
+        Some(&"test") if rest.is_empty() => return report(suites::run()),
+        Some(&"test") => vec![workspace("test", rest)],
+        Some(&"test-model") if rest.is_empty() => return report(real_model::test("real_model")),
+        Some(&"screenshots") if rest.is_empty() => {
+            return report(real_model::test("the_readme_shows"));
+        }
+        Some(&"test-python") if rest.is_empty() => return report(python::test()),
+        Some(&"wheel") if rest.is_empty() => return report(python::wheel()),
         Some(&"test-images") if rest.is_empty() => return script("deploy/test-images.sh", &[]),
         Some(&"renew-engine") if rest.is_empty() => {
             return script("python3", &["tools/engine/renew.py"]);
@@ -70,45 +84,47 @@ fn main() -> ExitCode {
         Some(&"openapi") if rest.is_empty() => vec![openapi()],
         Some(&"lint") if rest.is_empty() => lint(),
         Some(&("help" | "--help" | "-h")) => return say(&HELP, ExitCode::SUCCESS),
-        Some(&"openapi") => return say(&"openapi takes no arguments", ExitCode::from(2)),
+        Some(&"check") => return say(&"check takes one revision at most", ExitCode::from(2)),
         Some(
             task @ (&"test-model" | &"test-python" | &"test-images" | &"wheel" | &"screenshots"
-            | &"renew-engine"),
+            | &"renew-engine" | &"openapi" | &"lint"),
         ) => {
             return say(&format!("{task} takes no arguments"), ExitCode::from(2));
         }
-        Some(&"lint") => return say(&"lint takes no arguments", ExitCode::from(2)),
         Some(task) => return say(&format!("no task {task}\n\n{HELP}"), ExitCode::from(2)),
         None => return say(&HELP, ExitCode::from(2)),
     };
-    for step in steps {
-        if let Err(reason) = run(&step) {
-            return say(&format!("xtask: {reason}"), ExitCode::FAILURE);
-        }
-    }
-    // Arguments choose among the tests of cargo.
-    if args != ["test"] {
-        return ExitCode::SUCCESS;
-    }
-    let code = real_model::test("real_model");
-    if code == ExitCode::SUCCESS { python::test() } else { code }
+    report(steps.iter().try_for_each(run))
 }
 
-/// Runs a program that does the whole task.
-fn script(program: &str, arguments: &[&str]) -> ExitCode {
-    match program::run(Path::new(program), arguments, Path::new(".")) {
+fn report(result: Result<(), String>) -> ExitCode {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => say(&format!("xtask: {reason}"), ExitCode::FAILURE),
     }
 }
 
-/// The tests, and those of what is not built by default.
-fn test<'a>(rest: &[&'a str]) -> Vec<Step<'a>> {
-    // With the workspace, or every dependency whose features then differ would be built a second time.
-    let traces = ["test", "--workspace", "--locked", "--features", "otlp", "--test", "otlp"];
-    let all = with(&["test", "--workspace", "--locked"], rest);
-    // Arguments choose among the tests of the workspace, whose summary comes last.
-    if rest.is_empty() { vec![Step::new(&traces), all] } else { vec![all] }
+/// Runs a program that does the whole task.
+fn script(program: &str, arguments: &[&str]) -> ExitCode {
+    report(program::run(Path::new(program), arguments, Path::new(".")))
+}
+
+/// The value, or `None` with a notice if a suite's downloads failed. In CI that is an error.
+fn unless_skipped<T>(suite: &str, fetched: Result<T, String>) -> Result<Option<T>, String> {
+    match fetched {
+        Err(reason) if env::var_os("CI").is_none() => {
+            say(
+                &format!("xtask: SKIPPED {suite}: {reason} (with CI=true this is an error)"),
+                ExitCode::SUCCESS,
+            );
+            Ok(None)
+        }
+        fetched => fetched.map(Some),
+    }
+}
+
+fn workspace<'a>(command: &'a str, rest: &[&'a str]) -> Step<'a> {
+    Step::new(&[&[command], &WORKSPACE[..], rest].concat())
 }
 
 fn with<'a>(args: &[&'a str], rest: &[&'a str]) -> Step<'a> {
@@ -118,7 +134,8 @@ fn with<'a>(args: &[&'a str], rest: &[&'a str]) -> Step<'a> {
 /// The tool that measures texts is a program of its own, so that tasks that do not need it do not
 /// build it.
 fn snr<'a>(command: &'a str, rest: &[&'a str]) -> Step<'a> {
-    let run = ["run", "--quiet", "--release", "--locked", "--package", "snr-tool", "--", command];
+    let run =
+        ["run", "--quiet", "--profile", "dist", "--locked", "--package", "snr-tool", "--", command];
     with(&run, rest)
 }
 
@@ -136,23 +153,28 @@ fn bench_http<'a>(rest: &[&'a str]) -> Vec<Step<'a>> {
 /// The test that compares the committed copy writes it, if it is told to.
 fn openapi<'a>() -> Step<'a> {
     let test = "the_committed_copy_is_what_the_code_says";
-    let mut step = Step::new(&["test", "--workspace", "--locked", "--test", "it", test]);
+    let mut step = workspace("test", &["--test", "it", test]);
     step.env = vec![("BIZRA_RENEW_OPENAPI", "1")];
     step
 }
 
 fn lint<'a>() -> Vec<Step<'a>> {
-    let clippy = ["clippy", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"];
-    let doc = ["doc", "--workspace", "--no-deps", "--locked", "--features", "like-tests"];
-    let mut doc = Step::new(&doc);
+    let mut doc = workspace("doc", &["--no-deps"]);
     doc.env = vec![("RUSTDOCFLAGS", "-D warnings")];
-    vec![Step::new(&["fmt", "--all", "--check"]), Step::new(&clippy), doc]
+    format_and_clippy().into_iter().chain([doc]).collect()
+}
+
+fn format_and_clippy<'a>() -> [Step<'a>; 2] {
+    [
+        Step::new(&["fmt", "--all", "--check"]),
+        workspace("clippy", &["--all-targets", "--", "-D", "warnings"]),
+    ]
 }
 
 /// Shows the command and runs it with the cargo that runs this program.
 fn run(step: &Step<'_>) -> Result<(), String> {
     let mut shown = String::from("$ ");
-    let mut command = program::command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut command = program::command(program::cargo());
     for (name, value) in &step.env {
         let _ = write!(shown, "{name}='{value}' ");
         command.env(name, value);

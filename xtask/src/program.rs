@@ -21,6 +21,11 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
+/// The cargo that runs this program.
+pub(crate) fn cargo() -> PathBuf {
+    env::var_os("CARGO").unwrap_or_else(|| "cargo".into()).into()
+}
+
 /// Shows the command and runs it in `dir`.
 pub(crate) fn run(program: &Path, arguments: &[&str], dir: &Path) -> Result<(), String> {
     let name = program.display();

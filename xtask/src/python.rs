@@ -3,11 +3,10 @@
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::{env, fs, io};
 
 use crate::program::{self, run};
-use crate::say;
+use crate::unless_skipped;
 
 /// Where the environment and the wheels of the tests lie.
 const PLACE: &str = "target/python";
@@ -20,60 +19,43 @@ const BINDINGS: &str = "bindings/python";
 /// What maturin looks for beside `pyproject.toml`, by the name of the module: more files for the wheel.
 const WHEEL_DATA: &str = "bizra._native.data";
 
+/// The programs in the wheel.
+const PROGRAMS: [&str; 3] = ["bizra", "bizra-api", "bizra-sandbox"];
+
 /// The package of pure Python beside it.
 const SOVEREIGN: &str = "bindings/sovereign";
 
 /// Runs every test of the packages, against the wheel as maturin builds it in the dev profile: it
 /// then shares what cargo has compiled. Without Python, or where its packages cannot be fetched, it
 /// says that nothing was tested; in CI that is a failure.
-pub(crate) fn test() -> ExitCode {
-    let is_ci = env::var_os("CI").is_some_and(|value| value == "true");
-    let python = match environment() {
-        Ok(python) => python,
-        Err(reason) if is_ci => return failed(&reason),
-        Err(reason) => {
-            let skipped = format!("xtask: SKIPPED the tests of the Python packages: {reason}");
-            return say(&skipped, ExitCode::SUCCESS);
-        }
-    };
-    match tested(&python) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => failed(&reason),
-    }
+pub(crate) fn test() -> Result<(), String> {
+    unless_skipped("the tests of the Python packages", environment())?
+        .map_or(Ok(()), |python| tested(&python))
 }
 
-/// Builds the optimised wheel where `pip install target/wheels/bizra-*.whl` finds it. It holds the programs as
-/// well, so that a machine without Rust gets them by the same command.
-pub(crate) fn wheel() -> ExitCode {
-    let built = environment().and_then(|python| {
-        let (here, dir) = (Path::new("."), Path::new(BINDINGS));
-        let cargo = PathBuf::from(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        let profile = ["--profile", "dist", "--locked"];
-        run(
-            &cargo,
-            &[&["build", "--package", "bizra-omega", "--bins"], &profile[..]].concat(),
-            here,
-        )?;
-        let data = dir.join(WHEEL_DATA);
-        let built = link_programs(&data.join("scripts"))
-            .map_err(|error| format!("{}: {error}", data.display()))
-            .and_then(|()| {
-                run(&python, &[&["-m", "maturin", "build"], &profile[..]].concat(), dir)
-            });
-        // The wheels of the tests do without.
-        let _ = fs::remove_dir_all(&data);
-        built
-    });
-    match built {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(reason) => failed(&reason),
-    }
+/// Builds the optimised wheel where `pip install target/wheels/bizra-*.whl` finds it, and tries it in a clean
+/// environment. It holds the programs as well, so that a machine without Rust gets them by the same command.
+pub(crate) fn wheel() -> Result<(), String> {
+    let (python, here, dir) = (environment()?, Path::new("."), Path::new(BINDINGS));
+    let profile = ["--profile", "dist", "--locked"];
+    let programs: Vec<_> = PROGRAMS.iter().flat_map(|name| ["--bin", name]).collect();
+    run(&program::cargo(), &[&["build", "--workspace"], &profile[..], &programs].concat(), here)?;
+    let data = dir.join(WHEEL_DATA);
+    let wheel = link_programs(&data.join("scripts"))
+        .map_err(|error| format!("{}: {error}", data.display()))
+        .and_then(|()| built(&python, "target/wheels", &profile));
+    // The wheels of the tests do without.
+    let _ = fs::remove_dir_all(&data);
+    let (wheel, clean) = (wheel?, format!("{PLACE}/clean"));
+    let _ = fs::remove_dir_all(&clean);
+    let python = program::environment(&clean, &wheel, &["--no-index", &wheel])?;
+    run(&python, &["-I", "bindings/python/tests/smoke.py"], here)
 }
 
 /// Puts links to the programs where maturin takes what pip puts into `bin`.
 fn link_programs(scripts: &Path) -> io::Result<()> {
     fs::create_dir_all(scripts)?;
-    for name in ["bizra", "bizra-api"] {
+    for name in PROGRAMS {
         let (program, link) =
             (env::current_dir()?.join("target/dist").join(name), scripts.join(name));
         let _ = fs::remove_file(&link);
@@ -82,13 +64,11 @@ fn link_programs(scripts: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn failed(reason: &str) -> ExitCode {
-    say(&format!("xtask: {reason}"), ExitCode::FAILURE)
-}
-
 fn tested(python: &Path) -> Result<(), String> {
     let here = Path::new(".");
-    let wheel = built(python, &format!("{PLACE}/wheels"))?;
+    let options =
+        ["--profile", "dev", "--locked", "--features", "like-tests", "--auditwheel", "skip"];
+    let wheel = built(python, &format!("{PLACE}/wheels"), &options)?;
     let pip = ["-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-input"];
     // Everything they need is there; what is built here has no other source.
     let offline = ["--no-index", "--no-deps", "--no-build-isolation", "--force-reinstall"];
@@ -104,21 +84,14 @@ fn tested(python: &Path) -> Result<(), String> {
 }
 
 /// The one wheel that maturin puts into an empty folder.
-fn built(python: &Path, wheels: &str) -> Result<String, String> {
+fn built(python: &Path, wheels: &str, options: &[&str]) -> Result<String, String> {
     let _ = fs::remove_dir_all(wheels);
     let manifest = format!("{BINDINGS}/Cargo.toml");
     let interpreter = python.display().to_string();
-    let arguments = [
+    let build = [
         "-m",
         "maturin",
         "build",
-        "--profile",
-        "dev",
-        "--locked",
-        "--features",
-        "like-tests",
-        "--auditwheel",
-        "skip",
         "--manifest-path",
         &manifest,
         "--interpreter",
@@ -126,7 +99,8 @@ fn built(python: &Path, wheels: &str) -> Result<String, String> {
         "--out",
         wheels,
     ];
-    run(python, &arguments, Path::new("."))?;
+    // Not from the package's folder, whose cargo configuration names another target directory.
+    run(python, &[&build[..], options].concat(), Path::new("."))?;
     let found = fs::read_dir(wheels).map_err(|error| format!("{wheels}: {error}"))?;
     let found: Vec<PathBuf> = found.flatten().map(|entry| entry.path()).collect();
     match &found[..] {
@@ -136,7 +110,7 @@ fn built(python: &Path, wheels: &str) -> Result<String, String> {
 }
 
 /// The interpreter of the environment.
-fn environment() -> Result<PathBuf, String> {
+pub(crate) fn environment() -> Result<PathBuf, String> {
     let wanted = fs::read_to_string(REQUIREMENTS);
     let wanted = wanted.map_err(|error| format!("{REQUIREMENTS}: {error}"))?;
     program::environment(&format!("{PLACE}/venv"), &wanted, &["--quiet", "-r", REQUIREMENTS])
