@@ -7,7 +7,7 @@ docker=${DOCKER:-docker}
 compose() {
   if "$docker" compose version > /dev/null 2>&1; then "$docker" compose "$@"; else docker-compose "$@"; fi
 }
-cluster() { compose -p bizra-test -f docker-compose.cluster.yml "$@"; }
+cluster() { compose -p bizra-test -f deploy/docker-compose.cluster.yml "$@"; }
 on() { cluster exec -T "$@"; }
 # Tries a command for a minute.
 until_it_works() {
@@ -23,6 +23,7 @@ trap 'cluster down --volumes --timeout 20 > /dev/null 2>&1' EXIT
 [ -n "${PREBUILT-}" ] || DOCKER_BUILDKIT=1 "$docker" build -t bizra-omega .
 cluster up -d --no-build
 for node in node1 node2 node3; do until_it_works on "$node" bizra health; done
+on node1 bizra agent ps # 501 if the image lacks bizra-sandbox
 
 # Members do not offer their built-in demos, so the first gets the same weights as a model of its own.
 "$docker" cp models/*.gguf "$(cluster ps -q node1):/data/small.gguf"

@@ -1,9 +1,9 @@
 # Three nodes that use each other's models, to try a federation on one machine:
-#   docker-compose -f docker-compose.cluster.yml up -d
-#   docker-compose -f docker-compose.cluster.yml exec node1 bizra invite --uses 2
+#   docker-compose -f deploy/docker-compose.cluster.yml up -d
+#   docker-compose -f deploy/docker-compose.cluster.yml exec node1 bizra invite --uses 2
 # Enter the line that it prints in the others (exec node2 ..., exec node3 ...).
 x-node: &node
-  build: .
+  build: ..
   image: bizra-omega
   read_only: true
   tmpfs:
