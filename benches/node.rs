@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 
 const ROUNDS: usize = 100;
 
-/// Rest of a child between two failures, longer than `domain::restart::QUICK`.
+/// Rest of a child between two failures, longer than `bizra_domain::restart::QUICK`.
 const REST: Duration = Duration::from_millis(115);
 
 const FAULTS: [Fault; 4] = [Fault::Panic, Fault::Kill, Fault::Error, Fault::Stop];
