@@ -65,13 +65,20 @@ impl SandboxProgram {
                 "agents need the program {PROGRAM}, which {problem}; {INSTALL}"
             ))
         };
-        let (found, missing) = match &self.configured {
-            Some(path) => (program::find(path), "is not at the path in agents.sandbox"),
-            None => (program::find_sibling(PROGRAM), "is not beside bizra-api or in the PATH"),
-        };
-        let path = found.ok_or_else(|| unusable(missing))?;
-        let file =
-            (path.clone(), path.metadata().and_then(|it| it.modified()).map_err(cannot_start)?);
+        let configured = self.configured.clone();
+        let file = tokio::task::spawn_blocking(move || {
+            let path = match configured {
+                Some(path) => program::find(&path).ok_or("is not at the path in agents.sandbox"),
+                None => {
+                    program::find_sibling(PROGRAM).ok_or("is not beside bizra-api or in the PATH")
+                }
+            };
+            let path = path.map_err(unusable)?;
+            let modified = path.metadata().and_then(|it| it.modified()).map_err(cannot_start)?;
+            Ok::<_, AgentError>((path, modified))
+        });
+        let file = file.await.map_err(|error| cannot_start(error.into()))??;
+        let path = file.0.clone();
         let mut probed = self.probed.lock().await;
         let problem = match &*probed {
             Some((known, problem)) if *known == file => problem,

@@ -108,11 +108,14 @@ impl Sandboxes {
 
     /// Starts the process for a component unless it runs. Compiles one component at a time.
     pub(super) async fn compile(self: &Arc<Self>, bytes: Bytes) -> Result<Arc<Code>, AgentError> {
+        let (digest, bytes) = run_blocking(move || (code_digest(&bytes), bytes)).await;
+        if let Some(code) = self.find(&digest) {
+            return Ok(code);
+        }
         let (permit, this) = (Arc::clone(&self.compiler).lock_owned().await, Arc::clone(self));
         // Continues when the caller leaves, so that a retry of a trip or launch that timed out finds the result.
         let compiled = tokio::spawn(async move {
             let _permit = permit;
-            let (digest, bytes) = run_blocking(move || (code_digest(&bytes), bytes)).await;
             if let Some(code) = this.find(&digest) {
                 return Ok(code);
             }
