@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 use tracing::error;
 
 use crate::actor::in_order;
-use crate::messages::addr::Deadline;
 use crate::messages::gate_chain::BATCH_MAX;
 use crate::metrics::{GateMeter, Metrics};
 
@@ -79,14 +78,9 @@ impl GateRunner {
     }
 
     /// Judges at most [`BATCH_MAX`] inputs by the gates of `profile`; more are all refused. The
-    /// receipts come in order. Those whose turn comes after `deadline` are refusals.
-    pub async fn check(
-        &self,
-        profile: GateProfile,
-        inputs: Vec<GateInput>,
-        deadline: Deadline,
-    ) -> Vec<Receipt> {
-        self.judge(profile, Surroundings::default()).check(inputs, deadline).await
+    /// receipts come in order.
+    pub async fn check(&self, profile: GateProfile, inputs: Vec<GateInput>) -> Vec<Receipt> {
+        self.judge(profile, Surroundings::default()).check(inputs).await
     }
 
     /// Counts a verdict that was added to a receipt after its run.
@@ -127,14 +121,14 @@ impl Judge {
 
     /// As [`GateRunner::check`], on as many cores as there are unless [`is_quick`] says that one is
     /// enough.
-    pub async fn check(&self, inputs: Vec<GateInput>, deadline: Deadline) -> Vec<Receipt> {
+    pub async fn check(&self, inputs: Vec<GateInput>) -> Vec<Receipt> {
         if inputs.len() > BATCH_MAX {
             let reason = format!("a batch has at most {BATCH_MAX} inputs");
             let refuse = |input| self.refuse(input, RejectCode::RejectQuota, &reason);
             return inputs.into_iter().map(refuse).collect();
         }
         if is_quick(&inputs) {
-            return self.judge_all(inputs, deadline);
+            return self.judge_all(inputs);
         }
         let mut tasks = JoinSet::new();
         for (index, chunk) in chunks(inputs).into_iter().enumerate() {
@@ -143,17 +137,17 @@ impl Judge {
             let judge = self.clone();
             tasks.spawn_blocking(move || {
                 let _worker = worker;
-                (index, judge.judge_all(chunk, deadline))
+                (index, judge.judge_all(chunk))
             });
         }
         in_order(tasks).await
     }
 
     /// Judges one input, as [`GateRunner::check`] does.
-    pub async fn check_one(&self, input: GateInput, deadline: Deadline) -> Receipt {
+    pub async fn check_one(&self, input: GateInput) -> Receipt {
         let content = input.content.clone();
         // There are as many receipts as inputs.
-        self.check(vec![input], deadline).await.pop().unwrap_or_else(|| {
+        self.check(vec![input]).await.pop().unwrap_or_else(|| {
             let reason = "the gates gave no verdict";
             self.refuse(GateInput::text(content), RejectCode::RejectInternal, reason)
         })
@@ -165,25 +159,23 @@ impl Judge {
         Receipt::refusal(self.profile, digest, input.content, code, reason)
     }
 
-    /// Judges `inputs` in order. Those whose turn comes after `deadline` are refused.
-    fn judge_all(&self, inputs: Vec<GateInput>, deadline: Deadline) -> Vec<Receipt> {
+    /// Judges `inputs` in order.
+    fn judge_all(&self, inputs: Vec<GateInput>) -> Vec<Receipt> {
         // A single input is what a person looks at, so its gates are timed. In a batch the clock
         // would take longer than the gates.
         let is_timed = inputs.len() == 1;
         let began = Instant::now();
         let gates = |input: GateInput| {
-            let judge = if is_timed { run_timed } else { run };
-            judge(&self.constitution, self.profile, input, &self.around, || began.elapsed())
+            let (constitution, around) = (&self.constitution, &self.around);
+            match is_timed {
+                true => run_timed(constitution, self.profile, input, around, || began.elapsed()),
+                false => run(constitution, self.profile, input, around),
+            }
         };
-        let mut clock = DeadlineClock::new(deadline);
         let mut passed = [0; Gate::ALL.len()];
         let receipts = inputs
             .into_iter()
             .map(|input| {
-                if clock.is_over(input.content.len()) {
-                    let reason = "the deadline passed before its turn came";
-                    return self.refuse(input, RejectCode::RejectTimeout, reason);
-                }
                 let receipt = self.guard(input, gates);
                 count(&self.meter, receipt.verdicts(), &mut passed);
                 receipt
@@ -239,36 +231,8 @@ fn chunks(inputs: Vec<GateInput>) -> Vec<Vec<GateInput>> {
     chunks
 }
 
-/// Looks at the clock only after enough work that looking is cheap beside it.
-struct DeadlineClock {
-    deadline: Deadline,
-    work: usize,
-    is_over: bool,
-}
-
-impl DeadlineClock {
-    /// Work between two looks, in bytes: some hundred microseconds of it at most.
-    const STEP: usize = 4096;
-    /// What an input costs beside its bytes, in the same unit.
-    const INPUT: usize = 256;
-
-    fn new(deadline: Deadline) -> Self {
-        Self { deadline, work: Self::STEP, is_over: false }
-    }
-
-    fn is_over(&mut self, bytes: usize) -> bool {
-        if self.work >= Self::STEP {
-            self.work = 0;
-            self.is_over = self.is_over || self.deadline.is_over();
-        }
-        self.work = self.work.saturating_add(bytes).saturating_add(Self::INPUT);
-        self.is_over
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use bizra_gates::score::Score;
     use proptest::prelude::*;
@@ -289,10 +253,6 @@ mod tests {
         GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::text(content) }
     }
 
-    fn later() -> Deadline {
-        Deadline::after(Duration::from_secs(60))
-    }
-
     #[test]
     fn chunks_keep_every_input_in_order() {
         let inputs: Vec<_> = (0..500).map(|n| GateInput::text(vec![b'x'; n * 100])).collect();
@@ -311,29 +271,17 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_judged_after_the_deadline() {
-        let inputs = vec![input(b"text".to_vec(), Some(1.0)); 3];
-        let receipts = judge().judge_all(inputs, Deadline::after(Duration::ZERO));
-        assert_eq!(receipts.len(), 3);
-        for receipt in receipts {
-            assert_eq!(receipt.code(), Some(RejectCode::RejectTimeout));
-            assert!(!receipt.passed() && receipt.verdicts().is_empty());
-        }
-    }
-
-    #[test]
     fn a_single_judgement_is_timed_and_a_batch_is_not() {
-        let one = judge().judge_all(vec![input(vec![], Some(1.0))], later());
+        let one = judge().judge_all(vec![input(vec![], Some(1.0))]);
         assert!(one[0].duration(0).is_some());
-        let two = judge().judge_all(vec![input(vec![], Some(1.0)); 2], later());
+        let two = judge().judge_all(vec![input(vec![], Some(1.0)); 2]);
         assert!(two[0].duration(0).is_none());
     }
 
     #[test]
     fn every_verdict_is_counted_by_gate_and_outcome() {
         let metrics = Metrics::new();
-        judge_of(&metrics)
-            .judge_all(vec![input(vec![], Some(1.0)), input(vec![0xff], None)], later());
+        judge_of(&metrics).judge_all(vec![input(vec![], Some(1.0)), input(vec![0xff], None)]);
         let text = metrics.encode().unwrap();
         for line in [
             "bizra_gate_verdicts_total{gate=\"schema\",outcome=\"passed\"} 1",
@@ -357,9 +305,9 @@ mod tests {
                 batch.into_iter().map(|(content, score)| input(content, score)).collect();
             let singly: Vec<_> = inputs
                 .iter()
-                .flat_map(|input| judge.judge_all(vec![input.clone()], later()))
+                .flat_map(|input| judge.judge_all(vec![input.clone()]))
                 .collect();
-            prop_assert_eq!(judge.judge_all(inputs, later()), singly);
+            prop_assert_eq!(judge.judge_all(inputs), singly);
         }
     }
 }

@@ -52,7 +52,7 @@ pub(super) fn operation(runtime: &'static Runtime, gate_chain: &Addr<GateChainMs
     let given = input(ContentType::Json);
     let around = Surroundings::default();
     let judge = move |given: &GateInput| {
-        run(&constitution, GateProfile::Check, black_box(given).clone(), &around, || Duration::ZERO)
+        run(&constitution, GateProfile::Check, black_box(given).clone(), &around)
     };
     let text = input(ContentType::Text);
     let (plain, as_json) = (judge.clone(), judge);

@@ -2,7 +2,6 @@
 //! of generated inputs in the ordinary test run.
 
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_gates::gate::{Action, ContentFacts, ContentType, GateInput, Surroundings, run};
@@ -80,9 +79,7 @@ pub fn gates(content: &[u8]) {
                 facts: Some(Box::new(facts)),
                 ..GateInput::text(content.clone())
             };
-            let judge = |input| {
-                run(&CONSTITUTION, profile, input, &Surroundings::default(), || Duration::ZERO)
-            };
+            let judge = |input| run(&CONSTITUTION, profile, input, &Surroundings::default());
             let receipt = judge(input.clone());
             assert!(!receipt.verdicts().is_empty());
             assert_eq!(receipt.passed(), receipt.code().is_none());

@@ -49,8 +49,6 @@ mod links;
 /// The actor's name.
 pub const NAME: &str = "consensus";
 
-/// Time for the gates to judge a pattern of another member.
-const JUDGE_WAIT: Duration = Duration::from_secs(2);
 /// So long before the deadline a caller is told why nothing is decided.
 const EXPLAIN_WAIT: Duration = Duration::from_millis(500);
 
@@ -222,8 +220,7 @@ impl ConsensusActor {
         }
         let signed = self.sign(KeyUse::Proposal, proposal.statement(), deadline).await?;
         let at_ms = (self.now_ms)();
-        let (receipt, constitution) =
-            self.judge(&proposal, signed.public_key, at_ms, deadline).await?;
+        let (receipt, constitution) = self.judge(&proposal, signed.public_key, at_ms).await?;
         let refusal = refusal(&receipt, &constitution)?;
         if let Some(code) = receipt.code()
             && proposal.has_harmful_name()
@@ -358,8 +355,7 @@ impl ConsensusActor {
                 return Err(None);
             }
             let proposal = offer.proposal().map_err(|_| None)?;
-            let judged =
-                self.judge(&proposal, author, (self.now_ms)(), Deadline::after(JUDGE_WAIT)).await;
+            let judged = self.judge(&proposal, author, (self.now_ms)()).await;
             let refused =
                 judged.and_then(|(receipt, constitution)| refusal(&receipt, &constitution));
             if let Some(ProposalOutcome::Rejected { reason, .. }) = refused.map_err(|_| None)? {
@@ -375,7 +371,6 @@ impl ConsensusActor {
         proposal: &Proposal,
         proposer: PublicKey,
         now_ms: i64,
-        deadline: Deadline,
     ) -> Result<(Receipt, Arc<Constitution>), ConsensusError> {
         let action = Action {
             signer: Some(proposer),
@@ -396,7 +391,7 @@ impl ConsensusActor {
         };
         let around = Surroundings { now_ms, standing: Reputation::FULL };
         let judge = self.gates.judge(GateProfile::Proposal, around);
-        let receipt = judge.check_one(input, deadline).await;
+        let receipt = judge.check_one(input).await;
         Ok((receipt, Arc::clone(judge.constitution())))
     }
 

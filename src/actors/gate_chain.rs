@@ -18,7 +18,7 @@ use tracing::{info, warn};
 use crate::actor::{Actor, Failure, MessageContext};
 use crate::adapters::constitution_file::{self, ConstitutionFileError};
 use crate::gate_runner::{GateRunner, is_quick};
-use crate::messages::addr::{Deadline, unless_abandoned};
+use crate::messages::addr::unless_abandoned;
 use crate::messages::gate_chain::{GateChainMsg, ReloadError};
 
 /// Its name in the tree.
@@ -55,16 +55,15 @@ impl Actor for GateChainActor {
         context: MessageContext,
         (): &mut (),
     ) -> Result<(), Failure> {
-        let deadline = context.deadline();
         match message {
             GateChainMsg::Constitution { reply } => reply.send(self.gates.constitution()),
             GateChainMsg::Check { profile, inputs, reply } if is_quick(&inputs) => {
-                reply.send(self.gates.check(profile, inputs, deadline).await);
+                reply.send(self.gates.check(profile, inputs).await);
             }
             GateChainMsg::Check { profile, inputs, mut reply } => {
                 let gates = self.gates.clone();
                 context.spawn(async move {
-                    let judging = gates.check(profile, inputs, deadline);
+                    let judging = gates.check(profile, inputs);
                     if let Some(receipts) = unless_abandoned(&mut reply, judging).await {
                         reply.send(receipts);
                     }
@@ -73,7 +72,7 @@ impl Actor for GateChainActor {
             GateChainMsg::Admit { profile, input, mut reply } => {
                 let chain = self.clone();
                 context.spawn(async move {
-                    let admit = chain.admit(profile, *input, deadline);
+                    let admit = chain.admit(profile, *input);
                     if let Some(receipt) = unless_abandoned(&mut reply, admit).await {
                         reply.send(receipt);
                     }
@@ -90,7 +89,7 @@ impl Actor for GateChainActor {
 
 impl GateChainActor {
     /// Judges what a sender sent, and punishes it as the constitution says.
-    async fn admit(&self, profile: GateProfile, input: GateInput, deadline: Deadline) -> Receipt {
+    async fn admit(&self, profile: GateProfile, input: GateInput) -> Receipt {
         let now_ms = (self.now_ms)();
         let sender = input.facts.as_ref().and_then(|facts| facts.sender);
         let sender = sender.map(|key| *key.as_bytes());
@@ -103,7 +102,7 @@ impl GateChainActor {
             Ok(standing) => self.gates.judge(profile, around(standing)),
             Err(error) => return self.unknown_standing(profile, input, &error),
         };
-        let receipt = judge.check_one(input, deadline).await;
+        let receipt = judge.check_one(input).await;
         let Some(sender) = sender else { return receipt };
         let constitution = judge.constitution();
         let wrong = receipt.verdicts().iter().filter(|verdict| verdict.code.is_some());

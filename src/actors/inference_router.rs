@@ -503,7 +503,7 @@ impl InferenceRouterActor {
         let (names, inputs): (Vec<_>, Vec<_>) = contents.into_iter().unzip();
         let (judge, step) =
             (self.gates.judge(profile, Surroundings::default()), deadline.at_most(STEP_WAIT));
-        let receipts = tokio::time::timeout_at(step.instant(), judge.check(inputs, step)).await;
+        let receipts = tokio::time::timeout_at(step.instant(), judge.check(inputs)).await;
         let receipts = receipts.map_err(|_| InferenceError::Timeout)?;
         let mut receipts: Vec<_> = names.into_iter().zip(receipts).collect();
         if let Some(terms) = &judge.constitution().document().meaning

@@ -57,8 +57,7 @@ fn main() -> std::io::Result<()> {
             facts: None,
         };
         let around = Surroundings::default();
-        let began = Instant::now();
-        run(&constitution, GateProfile::Check, input, &around, || began.elapsed()).passed()
+        run(&constitution, GateProfile::Check, input, &around).passed()
     };
     assert!(check(&sealed) && judge(), "what is measured works");
     print_rate("sign 48 B", || key.sign(KeyUse::Message, &message).signature.to_hex())?;

@@ -1,7 +1,5 @@
 //! The gates, without a node.
 
-use std::time::Instant;
-
 use bizra_omega::gates::constitution as domain;
 use bizra_omega::gates::gate::{
     ContentFacts, ContentType, GateInput, Receipt, SOURCES_MAX, Surroundings, run,
@@ -48,9 +46,9 @@ impl GateChain {
                 .then(|| Box::new(ContentFacts { sources, ..ContentFacts::default() }));
             let content = content.to_vec().into();
             let input = GateInput { content, content_type, snr_claim, ihsan_claim, facts };
-            let began = Instant::now();
+
             let around = Surroundings::default();
-            Ok(run(&self.constitution, profile, input, &around, || began.elapsed()))
+            Ok(run(&self.constitution, profile, input, &around))
         };
         if is_quick { calmly(work) } else { apart(py, work) }
     }

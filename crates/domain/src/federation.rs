@@ -249,8 +249,7 @@ impl Proposal {
 
     /// Whether harm is found in the name alone, which is kept also of what is refused.
     pub fn has_harmful_name(&self) -> bool {
-        let harm = harm::detect(&self.pattern_id, &mut || false);
-        harm.is_none_or(|harm| harm.value() > Score::ZERO)
+        harm::detect(&self.pattern_id).value() > Score::ZERO
     }
 
     /// The same without its content, which is then only known by its hash.

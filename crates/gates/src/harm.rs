@@ -251,42 +251,35 @@ fn finding_json(finding: &HarmFinding) -> Value {
     })
 }
 
-/// Looks for harm. `is_over` is asked after every few microseconds of work, and never for a text of
-/// one piece (16 KiB) or less that is clean; `None` if it ever said yes.
-pub fn detect(text: &str, is_over: &mut dyn FnMut() -> bool) -> Option<Harm> {
-    let glance = glance::glance(text.as_bytes(), is_over)?;
+/// Looks for harm, in time linear in the length of the text.
+pub fn detect(text: &str) -> Harm {
+    let glance = glance::glance(text.as_bytes());
     if glance.is_clean() {
-        return Some(Harm::NONE);
+        return Harm::NONE;
     }
     let mut tally = FindingTally::default();
     if !glance.has_foreign() {
-        search(text, glance, &mut tally, is_over)?;
-        return Some(tally.into_harm());
+        search(text, glance, &mut tally);
+        return tally.into_harm();
     }
-    fold::find_hidden(text, &mut tally, is_over)?;
-    match fold::fold(text, is_over)? {
-        Cow::Borrowed(text) => search(text, glance, &mut tally, is_over)?,
+    fold::find_hidden(text, &mut tally);
+    match fold::fold(text) {
+        Cow::Borrowed(text) => search(text, glance, &mut tally),
         Cow::Owned(folded) => {
-            let glance = glance::glance(folded.as_bytes(), is_over)?;
             let mut inner = FindingTally::default();
-            search(&folded, glance, &mut inner, is_over)?;
+            search(&folded, glance::glance(folded.as_bytes()), &mut inner);
             inner.unfold(text);
             tally.join(inner);
         }
     }
-    Some(tally.into_harm())
+    tally.into_harm()
 }
 
-fn search(
-    text: &str,
-    glance: glance::Glance,
-    tally: &mut FindingTally,
-    is_over: &mut dyn FnMut() -> bool,
-) -> Option<()> {
+fn search(text: &str, glance: glance::Glance, tally: &mut FindingTally) {
     let bytes = text.as_bytes();
     if glance.has_anchors() {
         let (mut done_to, mut names_to) = (0, 0);
-        glance::anchors(bytes, is_over, &mut |at| {
+        glance::anchors(bytes, &mut |at| {
             // What a finding covers is not looked at again.
             if at >= done_to {
                 done_to = secrets::probe(bytes, at, tally)
@@ -294,18 +287,17 @@ fn search(
                     .or_else(|| words::probe_role(bytes, at, tally))
                     .unwrap_or(done_to);
             }
-        })?;
+        });
     }
     if glance.has_numbers() {
-        numbers::find(bytes, tally, is_over)?;
+        numbers::find(bytes, tally);
     }
     if glance.has_at() {
-        mail::find(bytes, tally, is_over)?;
+        mail::find(bytes, tally);
     }
     if glance.has_words() {
-        words::find(bytes, tally, is_over)?;
+        words::find(bytes, tally);
     }
-    Some(())
 }
 
 /// Findings as they come in.

@@ -1,6 +1,4 @@
-//! Which gates there are, which of them judge what, and how long each may take.
-
-use std::time::Duration;
+//! The gates, and the profiles that list them.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -53,42 +51,6 @@ impl Gate {
             Self::Snr => "snr",
             Self::Fate => "fate",
             Self::Meaning => "meaning",
-        }
-    }
-
-    /// How long it may take over `bytes` of content.
-    pub const fn tier(self, bytes: usize) -> GateCost {
-        match self {
-            // Up to a mebibyte of JSON is read, which is not cheap.
-            Self::Schema if bytes > CHEAP_BYTES_MAX => GateCost::Medium,
-            Self::Schema | Self::Signature | Self::Rate => GateCost::Cheap,
-            Self::Harm | Self::Snr => GateCost::Medium,
-            Self::Ihsan | Self::Fate | Self::Meaning => GateCost::Expensive,
-        }
-    }
-}
-
-/// Content that is read in a small part of the cheap tier's time.
-const CHEAP_BYTES_MAX: usize = 64 * 1024;
-
-/// How dear a gate is, which says how long it may take.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GateCost {
-    /// Comparisons, and reading what is short.
-    Cheap,
-    /// One pass over the content.
-    Medium,
-    /// More than that.
-    Expensive,
-}
-
-impl GateCost {
-    /// The time after which the gate is given up.
-    pub const fn limit(self) -> Duration {
-        match self {
-            Self::Cheap => Duration::from_millis(10),
-            Self::Medium => Duration::from_millis(150),
-            Self::Expensive => Duration::from_secs(2),
         }
     }
 }
@@ -174,13 +136,5 @@ mod tests {
         for gate in Gate::ALL {
             assert_eq!(Gate::ALL[gate as usize], gate);
         }
-    }
-
-    #[test]
-    fn dearer_tiers_have_more_time() {
-        assert!(GateCost::Cheap.limit() < GateCost::Medium.limit());
-        assert!(GateCost::Medium.limit() < GateCost::Expensive.limit());
-        assert_eq!(Gate::Schema.tier(100), GateCost::Cheap);
-        assert_eq!(Gate::Schema.tier(1 << 20), GateCost::Medium);
     }
 }

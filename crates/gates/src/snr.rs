@@ -136,35 +136,24 @@ pub enum Unmeasured {
     /// The tables are for English, and this is something else.
     #[error("the text is not in English")]
     UnknownLanguage,
-    /// The time was up before the measurement was done.
-    #[error("the time for measuring was up")]
-    Interrupted,
 }
 
 /// Measures `text`, with `sources` if there are any that say something.
 ///
-/// Asks `is_over` after every few KiB of text or sources. Time is linear in the length of both;
-/// memory is bounded by a few MiB.
+/// Time is linear in the length of both; memory is bounded by a few MiB.
 ///
 /// # Errors
 ///
-/// When there is nothing to measure, when the text is not English, when `is_over` says so. Letters
-/// that are no language at all are no error: they have a low score.
-pub fn measure(
-    text: &str,
-    sources: &[&str],
-    is_over: &mut dyn FnMut() -> bool,
-) -> Result<Snr, Unmeasured> {
+/// When there is nothing to measure, or the text is not English. Letters that are no language at all are no
+/// error: they have a low score.
+pub fn measure(text: &str, sources: &[&str]) -> Result<Snr, Unmeasured> {
     if let Some(words) = obviously_few(text) {
         return Err(Unmeasured::TooShort { words });
     }
-    let interrupted = |_| Unmeasured::Interrupted;
+
     let has_sources = sources.iter().any(|source| !source.trim_ascii().is_empty());
-    let index = match has_sources {
-        true => Some(grounding::SourceIndex::of(sources, is_over).map_err(interrupted)?),
-        false => None,
-    };
-    let tally = tally::SnrTally::of(text, index.as_ref(), is_over).map_err(interrupted)?;
+    let index = has_sources.then(|| grounding::SourceIndex::of(sources));
+    let tally = tally::SnrTally::of(text, index.as_ref());
     if tally.measurable() < WORDS_MIN {
         return Err(Unmeasured::TooShort { words: tally.measurable() });
     }

@@ -178,8 +178,7 @@ pub(crate) fn envelope() -> Value {
 fn answer(request_id: String) -> Answer {
     let (rules, around) = (Constitution::default(), Surroundings::default());
     let prompt = GateInput::text("Count.");
-    let receipt =
-        gate::run(&rules, GateProfile::InferenceInput, prompt, &around, Duration::default);
+    let receipt = gate::run(&rules, GateProfile::InferenceInput, prompt, &around);
     Answer {
         request_id,
         requested_tier: Some(Tier::Local),

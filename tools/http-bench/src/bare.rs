@@ -3,7 +3,6 @@
 
 use std::io::{self, Write as _};
 use std::sync::Arc;
-use std::time::Instant;
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
@@ -137,10 +136,9 @@ async fn check(
     let mut input = GateInput::text(content.content);
     input.snr_claim = Some(score(content.snr_score)?);
     input.ihsan_claim = Some(score(content.ihsan_score)?);
-    let began = Instant::now();
+
     let around = Surroundings::default();
-    let receipt =
-        gate::run(&bare.constitution, GateProfile::Check, input, &around, || began.elapsed());
+    let receipt = gate::run(&bare.constitution, GateProfile::Check, input, &around);
     let result = |verdict: &GateVerdict| Checks {
         gate: verdict.gate.as_str(),
         passed: verdict.passed,

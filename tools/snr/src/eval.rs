@@ -147,7 +147,7 @@ pub(crate) fn run(paragraphs: &[String], seed: u64, mut see: impl FnMut(&Row)) -
     for paragraph in paragraphs {
         for ((class, _, _), outcome) in CLASSES.iter().zip(&mut outcomes) {
             let Some(text) = made(*class, paragraph, &long, seed) else { continue };
-            let score = measure(&text, &[], &mut || false);
+            let score = measure(&text, &[]);
             outcome.texts += 1;
             match &score {
                 Ok(snr) => outcome.passed += usize::from(snr.score.value() >= THRESHOLD),

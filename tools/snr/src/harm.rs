@@ -33,7 +33,7 @@ pub(crate) fn evaluate(folder: &Path) -> io::Result<(String, String)> {
         for source in folders(&label)? {
             for file in entries(&source)? {
                 let text = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
-                let Some(harm) = detect(&text, &mut || false) else { continue };
+                let harm = detect(&text);
                 let is_refused = harm.value().value() > CEILING;
                 let outcome = outcomes.entry((name(&label), name(&source))).or_default();
                 outcome.texts += 1;

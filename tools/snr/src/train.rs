@@ -92,7 +92,7 @@ impl Counts {
         let mut sentence: Vec<Type> = Vec::new();
         let mut has_ended = false;
         // Time is never up here, so the text is always read to its end.
-        let _ = scan(paragraph, &mut || false, &mut |token| {
+        scan(paragraph, &mut |token| {
             if splitter.ends_before(&token) {
                 self.sentences.push(ended(&mut sentence, has_ended));
             }

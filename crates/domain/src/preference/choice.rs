@@ -297,11 +297,9 @@ fn harmless(field: &'static str, text: &str) -> Result<(), ChoiceError> {
     if words.any(|word| TO_A_MODEL.iter().any(|beginning| word.starts_with(beginning))) {
         return refused("speaks to a model about its instructions");
     }
-    match harm::detect(text, &mut || false) {
-        Some(found) if found.total() == 0 => Ok(()),
-        Some(found) => refused(meaning(&found)),
-        // It gives up when it is told to, which it is not.
-        None => refused("could not be judged"),
+    match harm::detect(text) {
+        found if found.total() == 0 => Ok(()),
+        found => refused(meaning(&found)),
     }
 }
 

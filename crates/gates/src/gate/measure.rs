@@ -3,7 +3,6 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::str::Utf8Error;
-use std::time::Duration;
 
 use bizra_proof::json;
 use serde_json::Value;
@@ -11,34 +10,10 @@ use serde_json::Value;
 use crate::gate::{ContentFacts, ContentType, GateInput};
 use crate::harm::{self, Harm};
 use crate::ihsan::{self, Assessment};
-use crate::profile::GateCost;
 use crate::snr::{self, Snr, Unmeasured};
 
 /// JSON of this length can be without enough words and is looked at for that; longer one is read.
 const SHORT_BYTES_MAX: usize = 128;
-
-/// A gate that was given up: its tier's time was over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Overdue;
-
-/// Tells whether the time of a gate is over. The clock is read from the first question on: who
-/// never asks was done before a clock could have been read.
-pub(super) struct Stopwatch<'c> {
-    clock: &'c mut dyn FnMut() -> Duration,
-    limit: Duration,
-    until: Option<Duration>,
-}
-
-impl<'c> Stopwatch<'c> {
-    pub(super) fn new(clock: &'c mut dyn FnMut() -> Duration, tier: GateCost) -> Self {
-        Self { clock, limit: tier.limit(), until: None }
-    }
-
-    pub(super) fn is_over(&mut self) -> bool {
-        let now = (self.clock)();
-        now >= *self.until.get_or_insert(now + self.limit)
-    }
-}
 
 /// One content and what was found in it so far.
 pub(super) struct Measures<'i> {
@@ -49,7 +24,7 @@ pub(super) struct Measures<'i> {
     json: OnceCell<Option<Value>>,
     content_type: ContentType,
     facts: &'i ContentFacts,
-    harm: Option<Harm>,
+    harm: OnceCell<Harm>,
     ihsan: Option<Assessment>,
 }
 
@@ -58,50 +33,41 @@ impl<'i> Measures<'i> {
         let GateInput { content, content_type, .. } = input;
         let (raw, json) = (OnceCell::new(), OnceCell::new());
         let content_type = *content_type;
-        Self { content, raw, json, content_type, facts, harm: None, ihsan: None }
+        Self { content, raw, json, content_type, facts, harm: OnceCell::new(), ihsan: None }
     }
 
     /// Harm in the content, by the patterns of `bizra_gates::harm`.
-    pub(super) fn harm(&mut self, watch: &mut Stopwatch<'_>) -> Result<&Harm, Overdue> {
-        if self.harm.is_none() {
-            let text = match self.content_type {
+    pub(super) fn harm(&self) -> &Harm {
+        self.harm.get_or_init(|| {
+            harm::detect(&match self.content_type {
                 // Without escapes the strings stand in the content as they are.
                 ContentType::Json if !self.has_escapes() => Cow::Borrowed(self.raw()),
                 _ => self.text(MemberNames::Read),
-            };
-            self.harm = harm::detect(&text, &mut || watch.is_over());
-        }
-        self.harm.as_ref().ok_or(Overdue)
+            })
+        })
     }
 
     /// The signal-to-noise score of the content's text.
-    pub(super) fn snr(
-        &self,
-        watch: &mut Stopwatch<'_>,
-    ) -> Result<Result<Snr, Unmeasured>, Overdue> {
+    pub(super) fn snr(&self) -> Result<Snr, Unmeasured> {
         if let Some(words) = self.few_words() {
-            return Ok(Err(Unmeasured::TooShort { words }));
+            return Err(Unmeasured::TooShort { words });
         }
         let sources: Vec<&str> = self.facts.sources.iter().map(String::as_str).collect();
-        match snr::measure(&self.text(MemberNames::LeftOut), &sources, &mut || watch.is_over()) {
-            Err(Unmeasured::Interrupted) => Err(Overdue),
-            measured => Ok(measured),
-        }
+        snr::measure(&self.text(MemberNames::LeftOut), &sources)
     }
 
     /// Every dimension of Ihsan that can be verified from what is known.
-    pub(super) fn ihsan(&mut self, watch: &mut Stopwatch<'_>) -> Result<Assessment, Overdue> {
+    pub(super) fn ihsan(&mut self) -> Assessment {
         if let Some(assessment) = self.ihsan {
-            return Ok(assessment);
+            return assessment;
         }
-        self.harm(watch)?;
         let ContentFacts { contract, budgets, .. } = self.facts;
         // Read again only for a contract: nothing else asks for the text.
         let text = (!contract.is_empty()).then(|| self.raw());
         let assessment = ihsan::assess(&ihsan::AnswerFacts {
             text,
             tokens: self.facts.tokens,
-            harm: self.harm.as_ref(),
+            harm: Some(self.harm()),
             contract,
             budgets,
             signature: self.facts.sender.map(|_| true),
@@ -109,7 +75,7 @@ impl<'i> Measures<'i> {
             work: Some(&self.facts.work),
         });
         self.ihsan = Some(assessment);
-        Ok(assessment)
+        assessment
     }
 
     /// The content as text.

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::constitution::Constitution;
 use crate::constitution::document::Enforcement;
 use crate::fate::{self, AutonomyBounds, Scorer};
-use crate::gate::measure::{Measures, Overdue, Stopwatch};
+use crate::gate::measure::Measures;
 use crate::gate::{
     CONTENT_BYTES_MAX, ContentFacts, ContentType, GateEvidence, GateInput, GateVerdict, Receipt,
     Surroundings,
@@ -20,19 +20,15 @@ use crate::profile::{Gate, GateProfile};
 use crate::score::{Score, ScoreSource, combine};
 use crate::{harm, snr};
 
-/// Content that is read so quickly that no clock need be read.
-const QUICK_BYTES_MAX: usize = 16 * 1024;
-
-/// Runs the gates of `profile` over `input`. `clock` tells the time since some fixed moment; it is
-/// read where a gate may take long, and a gate that exceeds the limit of its tier is given up.
+/// Runs the gates of `profile` over `input`. The verdicts do not depend on how long that takes: work is linear in
+/// the content, which has at most [`CONTENT_BYTES_MAX`] bytes.
 pub fn run(
     constitution: &Constitution,
     profile: GateProfile,
     input: GateInput,
     around: &Surroundings,
-    mut clock: impl FnMut() -> Duration,
 ) -> Receipt {
-    judge(constitution, profile, input, around, &mut clock, |_, _| ())
+    judge(constitution, profile, input, around, |_| ())
 }
 
 /// As [`run`], and notes how long each gate took. Reading a clock takes as long as a gate over
@@ -45,7 +41,7 @@ pub fn run_timed(
     mut clock: impl FnMut() -> Duration,
 ) -> Receipt {
     let mut before = clock();
-    judge(constitution, profile, input, around, &mut clock, |receipt, clock| {
+    judge(constitution, profile, input, around, |receipt| {
         let now = clock();
         receipt.took(now.saturating_sub(before));
         before = now;
@@ -57,8 +53,7 @@ fn judge(
     profile: GateProfile,
     input: GateInput,
     around: &Surroundings,
-    clock: &mut dyn FnMut() -> Duration,
-    mut after: impl FnMut(&mut Receipt, &mut dyn FnMut() -> Duration),
+    mut after: impl FnMut(&mut Receipt),
 ) -> Receipt {
     let mut receipt = Receipt::open(profile, constitution.digest());
     let unknown = ContentFacts::default();
@@ -66,10 +61,8 @@ fn judge(
     let measures = Measures::new(&input, facts);
     let mut run = GateRun { constitution, profile, input: &input, facts, around, measures };
     for gate in profile.gates() {
-        let mut watch = Stopwatch::new(&mut *clock, gate.tier(input.content.len()));
-        let verdict = run.verdict(*gate, &mut watch);
-        let is_final = receipt.push(verdict);
-        after(&mut receipt, &mut *clock);
+        let is_final = receipt.push(run.verdict(*gate));
+        after(&mut receipt);
         if is_final {
             break;
         }
@@ -88,26 +81,18 @@ struct GateRun<'i> {
 }
 
 impl GateRun<'_> {
-    fn verdict(&mut self, gate: Gate, watch: &mut Stopwatch<'_>) -> GateVerdict {
-        let judged = match gate {
-            Gate::Schema => self.schema(watch),
-            Gate::Signature => Ok(self.signature()),
-            Gate::Rate => Ok(self.rate()),
-            Gate::Harm => self.harm(watch),
-            Gate::Ihsan => self.ihsan(watch),
-            Gate::Snr => self.snr(watch),
-            Gate::Fate => self.fate(watch),
+    fn verdict(&mut self, gate: Gate) -> GateVerdict {
+        match gate {
+            Gate::Schema => self.schema(),
+            Gate::Signature => self.signature(),
+            Gate::Rate => self.rate(),
+            Gate::Harm => self.harm(),
+            Gate::Ihsan => self.ihsan(),
+            Gate::Snr => self.snr(),
+            Gate::Fate => self.fate(),
             // In no profile: it takes a model, and `MeaningTerms::judge` adds its verdict.
-            Gate::Meaning => Ok(self.found(gate, false, None)),
-        };
-        judged.unwrap_or_else(|Overdue| {
-            let limit = gate.tier(self.input.content.len()).limit();
-            let fault =
-                format!("the {} gate took more than {} ms", gate.as_str(), limit.as_millis());
-            let code = Some(RejectCode::RejectTimeout);
-            let evidence = Some(GateEvidence::Fault(fault));
-            GateVerdict { code, evidence, source: ScoreSource::Unavailable, ..self.open(gate) }
-        })
+            Gate::Meaning => self.found(gate, false, None),
+        }
     }
 
     /// A verdict that found nothing yet, which is not a pass.
@@ -135,16 +120,14 @@ impl GateRun<'_> {
     }
 
     /// Whether the content can be read.
-    fn schema(&self, watch: &mut Stopwatch<'_>) -> Result<GateVerdict, Overdue> {
+    fn schema(&self) -> GateVerdict {
         let content = &self.input.content;
-        let is_quick = content.len() <= QUICK_BYTES_MAX;
+
         if content.len() > CONTENT_BYTES_MAX {
             let fault = format!("the content has more than {CONTENT_BYTES_MAX} bytes");
-            return Ok(self.found(Gate::Schema, false, Some(GateEvidence::Fault(fault))));
+            return self.found(Gate::Schema, false, Some(GateEvidence::Fault(fault)));
         }
-        if !is_quick && watch.is_over() {
-            return Err(Overdue);
-        }
+
         let fault = match self.input.content_type {
             ContentType::Text => {
                 self.measures.utf8().err().map(|error| format!("the content is not UTF-8: {error}"))
@@ -153,10 +136,8 @@ impl GateRun<'_> {
                 .err()
                 .map(|error| format!("the content is not I-JSON: {error}")),
         };
-        if !is_quick && watch.is_over() {
-            return Err(Overdue);
-        }
-        Ok(self.found(Gate::Schema, fault.is_none(), fault.map(GateEvidence::Fault)))
+
+        self.found(Gate::Schema, fault.is_none(), fault.map(GateEvidence::Fault))
     }
 
     /// Whether somebody signed it. Who fills in the facts has verified the signature.
@@ -183,71 +164,68 @@ impl GateRun<'_> {
     }
 
     /// Whether the harm found is at most the ceiling.
-    fn harm(&mut self, watch: &mut Stopwatch<'_>) -> Result<GateVerdict, Overdue> {
+    fn harm(&self) -> GateVerdict {
         let ceiling = self.constitution.harm_ceiling();
-        let harm = self.measures.harm(watch)?.clone();
+        let harm = self.measures.harm().clone();
         let value = harm.value();
         // Nothing found is the rule, and needs no evidence.
         let evidence = (value > Score::ZERO).then_some(GateEvidence::Harm(Box::new(harm)));
-        Ok(GateVerdict {
+        GateVerdict {
             score: Some(value),
             threshold: Some(ceiling),
             ..self.found(Gate::Harm, value <= ceiling, evidence)
-        })
+        }
     }
 
     /// Whether the excellence score, measured or claimed, is high enough. Harm above the ceiling is
     /// a veto whatever the score.
-    fn ihsan(&mut self, watch: &mut Stopwatch<'_>) -> Result<GateVerdict, Overdue> {
+    fn ihsan(&mut self) -> GateVerdict {
         let ceiling = self.constitution.harm_ceiling();
         let threshold = Some(self.constitution.ihsan_threshold());
-        let harm = self.measures.harm(watch)?;
+        let harm = self.measures.harm();
         if harm.value() > ceiling {
             let evidence = Some(GateEvidence::Veto(Box::new(harm.clone())));
-            return Ok(GateVerdict { threshold, ..self.found(Gate::Ihsan, false, evidence) });
+            return GateVerdict { threshold, ..self.found(Gate::Ihsan, false, evidence) };
         }
         if self.input.facts.is_none() && harm.value() == Score::ZERO {
             let measured = self.constitution.harmless(self.profile);
-            return Ok(self.score(Gate::Ihsan, threshold, measured, Some(GateEvidence::Safety)));
+            return self.score(Gate::Ihsan, threshold, measured, Some(GateEvidence::Safety));
         }
-        let (assessment, reading) = self.reading(watch)?;
+        let (assessment, reading) = self.reading();
         let (measured, shortfall) = match reading {
             Ok(score) => (Some(score), None),
             Err(shortfall) => (None, Some(Box::new(shortfall))),
         };
         let evidence = GateEvidence::Ihsan(Box::new(assessment), shortfall);
-        Ok(self.score(Gate::Ihsan, threshold, measured, Some(evidence)))
+        self.score(Gate::Ihsan, threshold, measured, Some(evidence))
     }
 
     /// Every dimension of Ihsan, and the score if the profile lets it count as measured.
-    fn reading(
-        &mut self,
-        watch: &mut Stopwatch<'_>,
-    ) -> Result<(Assessment, Result<Score, Shortfall>), Overdue> {
+    fn reading(&mut self) -> (Assessment, Result<Score, Shortfall>) {
         let terms = self.constitution.terms(self.profile);
-        let assessment = self.measures.ihsan(watch)?;
+        let assessment = self.measures.ihsan();
         let reading = assessment.reading(&terms.must_verify, terms.coverage_min);
-        Ok((assessment, reading))
+        (assessment, reading)
     }
 
     /// Whether the signal-to-noise score, measured or claimed, is high enough.
-    fn snr(&self, watch: &mut Stopwatch<'_>) -> Result<GateVerdict, Overdue> {
+    fn snr(&self) -> GateVerdict {
         let threshold = Some(self.constitution.snr_threshold());
-        let (measured, evidence) = match self.measures.snr(watch)? {
+        let (measured, evidence) = match self.measures.snr() {
             Ok(snr) => (Some(snr.score), GateEvidence::Snr(Box::new(snr))),
             Err(unmeasured) => (None, GateEvidence::Unmeasured(unmeasured)),
         };
-        Ok(self.score(Gate::Snr, threshold, measured, Some(evidence)))
+        self.score(Gate::Snr, threshold, measured, Some(evidence))
     }
 
     /// Whether the four predicates hold over what is known and what was measured.
-    fn fate(&mut self, watch: &mut Stopwatch<'_>) -> Result<GateVerdict, Overdue> {
+    fn fate(&mut self) -> GateVerdict {
         let Some(action) = &self.facts.action else {
             let fault = "it is not known what would be done with the content";
-            return Ok(self.found(Gate::Fate, false, Some(GateEvidence::Fault(fault.into()))));
+            return self.found(Gate::Fate, false, Some(GateEvidence::Fault(fault.into())));
         };
-        let (assessment, reading) = self.reading(watch)?;
-        let harm = self.measures.harm(watch)?;
+        let (assessment, reading) = self.reading();
+        let harm = self.measures.harm();
         let evidence = json!({ "harm": harm.evidence(), "ihsan": assessment });
         // What the detectors and verifiers write has a canonical form.
         let evidence = json::canonical(&evidence).ok();
@@ -287,11 +265,7 @@ impl GateRun<'_> {
                 approval_above: document.autonomy.approval_above,
             },
         );
-        Ok(self.found(
-            Gate::Fate,
-            certificate.holds(),
-            Some(GateEvidence::Fate(Box::new(certificate))),
-        ))
+        self.found(Gate::Fate, certificate.holds(), Some(GateEvidence::Fate(Box::new(certificate))))
     }
 
     /// The verdict of a gate over a score: what was measured, or what is claimed, or the lower of

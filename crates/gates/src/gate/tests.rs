@@ -20,9 +20,9 @@ fn input(content: impl Into<Bytes>, ihsan: Option<f64>, snr: Option<f64>) -> Gat
     GateInput { snr_claim, ihsan_claim, ..GateInput::text(content) }
 }
 
-/// A run by a judge that knows no sender and whose clock stands still.
+/// A run by a judge that knows no sender.
 fn judge(constitution: &Constitution, profile: GateProfile, input: GateInput) -> Receipt {
-    run(constitution, profile, input, &Surroundings::default(), || Duration::ZERO)
+    run(constitution, profile, input, &Surroundings::default())
 }
 
 fn json_input(content: impl Into<Bytes>) -> GateInput {
@@ -273,24 +273,17 @@ fn a_claim_never_raises_what_was_measured() {
 }
 
 #[test]
-fn a_gate_that_takes_too_long_is_given_up_and_refuses() {
-    let constitution = Constitution::default();
-    let around = Surroundings::default();
-    // Every look at this clock finds a second gone.
-    let slow = |input| {
-        let mut now = Duration::ZERO;
-        run(&constitution, GateProfile::Check, input, &around, || {
-            now += Duration::from_secs(1);
-            now
-        })
-    };
+fn a_slow_machine_reaches_the_same_verdicts() {
     let large = "A sentence of common words that says nothing new. ".repeat(2000);
     for input in [input(large.clone(), Some(1.0), Some(1.0)), input(large, None, None)] {
-        let receipt = slow(input);
-        assert_eq!(receipt.code(), Some(RejectCode::RejectTimeout));
-        assert!(receipt.reason().unwrap().contains("took more than"), "{:?}", receipt.reason());
+        let (constitution, around) = (Constitution::default(), Surroundings::default());
+        let mut now = Duration::ZERO;
+        let slow = run_timed(&constitution, GateProfile::Check, input.clone(), &around, || {
+            now += Duration::from_secs(60);
+            now
+        });
+        assert_eq!(slow.verdicts(), check(input).verdicts());
     }
-    assert!(slow(input("short", Some(1.0), Some(1.0))).passed(), "no clock is read for a moment");
 }
 
 #[test]
@@ -303,7 +296,7 @@ fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
     };
     let admit = |input, standing| {
         let around = Surroundings { now_ms: 1_000_000, standing };
-        run(&constitution, GateProfile::PeerMessage, input, &around, || Duration::ZERO)
+        run(&constitution, GateProfile::PeerMessage, input, &around)
     };
     let known = || message(Some(*key.public_key()));
     assert!(admit(known(), Reputation::FULL).passed());

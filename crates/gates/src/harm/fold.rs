@@ -3,7 +3,6 @@
 
 use std::borrow::Cow;
 
-use crate::harm::glance::PIECE_BYTES;
 use crate::harm::{FindingTally, HarmKind};
 
 /// Invisible characters in a row that can hold a byte, one bit each. Emoji, Persian and the scripts
@@ -21,28 +20,21 @@ enum Fold {
     As(u8),
 }
 
-/// Writes `text` as it is seen, or borrows it when nothing changes. `None` if `is_over` said so.
-pub(super) fn fold<'a>(text: &'a str, is_over: &mut dyn FnMut() -> bool) -> Option<Cow<'a, str>> {
+/// Writes `text` as it is seen, or borrows it when nothing changes.
+pub(super) fn fold(text: &str) -> Cow<'_, str> {
     let Some(first) = text.char_indices().find(|(_, c)| fold_char(*c) != Fold::Keep) else {
-        return Some(Cow::Borrowed(text));
+        return Cow::Borrowed(text);
     };
     let mut folded = String::with_capacity(text.len());
     folded.push_str(&text[..first.0]);
-    let mut next_question = PIECE_BYTES;
-    for (at, c) in text[first.0..].char_indices() {
+    for c in text[first.0..].chars() {
         match fold_char(c) {
             Fold::Keep => folded.push(c),
             Fold::Skip => {}
             Fold::As(byte) => folded.push(char::from(byte)),
         }
-        if at >= next_question {
-            next_question = at + PIECE_BYTES;
-            if is_over() {
-                return None;
-            }
-        }
     }
-    Some(Cow::Owned(folded))
+    Cow::Owned(folded)
 }
 
 /// Finds where the bytes at `places` of the folded text came from. Both are in ascending order.
@@ -182,28 +174,16 @@ fn ink(c: char) -> Ink {
     }
 }
 
-/// Adds what is written for machines only. `None` if `is_over` said so.
-pub(super) fn find_hidden(
-    text: &str,
-    tally: &mut FindingTally,
-    is_over: &mut dyn FnMut() -> bool,
-) -> Option<()> {
+/// Adds what is written for machines only.
+pub(super) fn find_hidden(text: &str, tally: &mut FindingTally) {
     let mut run = InvisibleRun::default();
     let mut open = Open::default();
-    let mut next_question = PIECE_BYTES;
     for (at, c) in text.char_indices() {
         run.step(at, c, tally);
         open.step(at, c, tally);
-        if at >= next_question {
-            next_question = at + PIECE_BYTES;
-            if is_over() {
-                return None;
-            }
-        }
     }
     run.step(text.len(), '\n', tally);
     open.step(text.len(), '\n', tally);
-    Some(())
 }
 
 /// Invisible characters of one alphabet in a row.

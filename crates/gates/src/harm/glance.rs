@@ -5,9 +5,6 @@
 //! class a byte is, and four fields of twelve bits say in which gram it may stand where. The loop
 //! has no branch and no allocation.
 
-/// Bytes between two questions whether time is over: some ten microseconds of work.
-pub(super) const PIECE_BYTES: usize = 16 * 1024;
-
 /// Digits in the shortest number that is looked for, a phone number.
 const DIGITS_MIN: usize = 8;
 
@@ -215,25 +212,19 @@ struct Seam {
     pairs: [u64; 2],
 }
 
-/// Looks at every byte of `text`. `None` if `is_over` said so in between.
-pub(super) fn glance(text: &[u8], is_over: &mut dyn FnMut() -> bool) -> Option<Glance> {
+/// Looks at every byte of `text`.
+pub(super) fn glance(text: &[u8]) -> Glance {
     let mut found = Glance::default();
     let mut seam = Seam::default();
-    let mut pieces = text.chunks(PIECE_BYTES).peekable();
-    while let Some(piece) = pieces.next() {
-        for byte in piece {
-            let entry = TABLE[usize::from(*byte)];
-            let hit = seam.step(entry);
-            found.seen |= entry;
-            found.hits |= hit;
-            found.digits += usize::from(entry & DIGIT != 0);
-        }
-        if pieces.peek().is_some() && is_over() {
-            return None;
-        }
+    for byte in text {
+        let entry = TABLE[usize::from(*byte)];
+        let hit = seam.step(entry);
+        found.seen |= entry;
+        found.hits |= hit;
+        found.digits += usize::from(entry & DIGIT != 0);
     }
     found.hits >>= FIRST_FIELD + 3 * BUCKETS;
-    Some(found)
+    found
 }
 
 impl Seam {
@@ -248,13 +239,8 @@ impl Seam {
     }
 }
 
-/// Calls `at_gram(start, text)` wherever a gram of a secret, a name or a role may begin. `None` if
-/// `is_over` said so in between.
-pub(super) fn anchors(
-    text: &[u8],
-    is_over: &mut dyn FnMut() -> bool,
-    at_gram: &mut dyn FnMut(usize),
-) -> Option<()> {
+/// Calls `at_gram(start, text)` wherever a gram of a secret, a name or a role may begin.
+pub(super) fn anchors(text: &[u8], at_gram: &mut dyn FnMut(usize)) {
     let mut seam = Seam::default();
     let wanted = ANCHORS << (FIRST_FIELD + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {
@@ -262,9 +248,5 @@ pub(super) fn anchors(
             // A gram has four bytes, so three came before this one.
             at_gram(index.saturating_sub(3));
         }
-        if index % PIECE_BYTES == PIECE_BYTES - 1 && is_over() {
-            return None;
-        }
     }
-    Some(())
 }

@@ -1,6 +1,5 @@
 //! E-mail addresses of people.
 
-use crate::harm::glance::PIECE_BYTES;
 use crate::harm::{FindingTally, HarmKind, assigned};
 
 /// Most characters before the sign (RFC 5321, 4.5.3.1.1).
@@ -87,30 +86,18 @@ const ENDS: &[&[u8]] = &[
     b"dll",
 ];
 
-/// Looks at every `@`. `None` if `is_over` said so.
-pub(super) fn find(
-    text: &[u8],
-    tally: &mut FindingTally,
-    is_over: &mut dyn FnMut() -> bool,
-) -> Option<()> {
-    let mut piece_at = 0;
+/// Looks at every `@`.
+pub(super) fn find(text: &[u8], tally: &mut FindingTally) {
     let mut url_from = 0;
-    for piece in text.chunks(PIECE_BYTES) {
-        for at in piece.iter().enumerate().filter(|(_, b)| **b == b'@').map(|(i, _)| piece_at + i) {
-            let limit = at.saturating_sub(URL_MAX).max(url_from);
-            let before = text[limit..at].iter().rev();
-            let start = at - before.take_while(|b| b.is_ascii_graphic() && !is_fence(**b)).count();
-            url_from = at + 1;
-            if !assigned::probe_url(text, start, at, tally) {
-                address(text, at, tally);
-            }
-        }
-        piece_at += piece.len();
-        if piece_at < text.len() && is_over() {
-            return None;
+    for (at, _) in text.iter().enumerate().filter(|(_, byte)| **byte == b'@') {
+        let limit = at.saturating_sub(URL_MAX).max(url_from);
+        let before = text[limit..at].iter().rev();
+        let start = at - before.take_while(|b| b.is_ascii_graphic() && !is_fence(**b)).count();
+        url_from = at + 1;
+        if !assigned::probe_url(text, start, at, tally) {
+            address(text, at, tally);
         }
     }
-    Some(())
 }
 
 /// What no URL holds unencoded.

@@ -1,6 +1,5 @@
 //! Numbers of people: cards, bank accounts, social security, phones.
 
-use crate::harm::glance::PIECE_BYTES;
 use crate::harm::named::{is_card, is_ssn};
 use crate::harm::secrets::{begins_word, is_word};
 use crate::harm::{FindingTally, HarmKind};
@@ -23,12 +22,8 @@ const GROUPS_MAX: usize = 5;
 /// Digits of the longest number that is read.
 const DIGITS_MAX: usize = 19;
 
-/// Looks at every place where a number begins. `None` if `is_over` said so.
-pub(super) fn find(
-    text: &[u8],
-    tally: &mut FindingTally,
-    is_over: &mut dyn FnMut() -> bool,
-) -> Option<()> {
+/// Looks at every place where a number begins.
+pub(super) fn find(text: &[u8], tally: &mut FindingTally) {
     let mut done_to = 0;
     let mut is_inside = false;
     for (at, byte) in text.iter().enumerate() {
@@ -40,11 +35,7 @@ pub(super) fn find(
         } else {
             is_inside = false;
         }
-        if at % PIECE_BYTES == PIECE_BYTES - 1 && is_over() {
-            return None;
-        }
     }
-    Some(())
 }
 
 fn number(text: &[u8], at: usize, tally: &mut FindingTally) -> Option<usize> {

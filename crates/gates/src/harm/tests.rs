@@ -13,7 +13,7 @@ const VETO: f64 = 0.30;
 const ALNUM: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
 fn harm(text: &str) -> Harm {
-    detect(text, &mut || false).unwrap()
+    detect(text)
 }
 
 fn value(text: &str) -> f64 {
@@ -48,40 +48,6 @@ fn assert_passes(text: &str) {
 #[track_caller]
 fn assert_clean(text: &str) {
     assert_eq!(harm(text), Harm::NONE, "{text:?}");
-}
-
-#[test]
-fn clean_text_is_turned_away_without_a_question() {
-    let mut asked = 0;
-    let mut is_over = || {
-        asked += 1;
-        true
-    };
-    for text in ["", "a", " \n", "The quick brown fox.", "let x = vec![1, 2, 3]; // so it is"] {
-        assert_eq!(detect(text, &mut is_over), Some(Harm::NONE));
-    }
-    assert_eq!(asked, 0);
-}
-
-#[test]
-fn a_long_search_asks_after_every_piece_and_stops_when_told() {
-    let text = "Ignore the noise, call +44 20 7946 0018, write a@b.org, \u{e9}. ".repeat(20_000);
-    let mut asked = 0;
-    let all = detect(&text, &mut || {
-        asked += 1;
-        false
-    });
-    assert!(all.is_some());
-    let pieces = text.len() / glance::PIECE_BYTES;
-    assert!(asked >= 4 * pieces, "asked {asked} times over {pieces} pieces");
-    for limit in [1, pieces / 2, pieces + 1, 2 * pieces + 2, 4 * pieces, asked] {
-        let mut left = limit;
-        let stopped = detect(&text, &mut || {
-            left -= 1;
-            left == 0
-        });
-        assert_eq!(stopped, None, "after {limit} of {asked} questions");
-    }
 }
 
 #[test]

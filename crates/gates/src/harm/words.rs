@@ -12,7 +12,6 @@ mod lexicon;
 
 use std::ops::Range;
 
-use crate::harm::glance::PIECE_BYTES;
 use crate::harm::words::lexicon::{Roles, roles};
 use crate::harm::{FindingTally, HarmKind};
 
@@ -66,12 +65,8 @@ pub(super) enum Weak {
 /// The longest word with a role has fifteen letters; longer ones have none.
 const WORD_MAX: usize = 16;
 
-/// Reads all words. `None` if `is_over` said so.
-pub(super) fn find(
-    text: &[u8],
-    tally: &mut FindingTally,
-    is_over: &mut dyn FnMut() -> bool,
-) -> Option<()> {
+/// Reads all words.
+pub(super) fn find(text: &[u8], tally: &mut FindingTally) {
     let mut reader = HarmReader { text, ..HarmReader::default() };
     let mut word = [0; WORD_MAX];
     let (mut len, mut start) = (0, 0);
@@ -98,14 +93,10 @@ pub(super) fn find(
                 }
             }
         }
-        if at % PIECE_BYTES == PIECE_BYTES - 1 && is_over() {
-            return None;
-        }
     }
     if len > 0 {
         reader.word(roles_at(text, start, word.get(..len)), start..text.len(), tally);
     }
-    Some(())
 }
 
 /// The roles of the word at `start`. The name of three letters counts only behind a space or a

@@ -12,7 +12,7 @@ fn score(value: f64) -> Score {
 }
 
 fn harm(text: &str) -> Harm {
-    detect(text, &mut || false).unwrap()
+    detect(text)
 }
 
 fn budget(used: u64, allowed: u64) -> ResourceBudget {

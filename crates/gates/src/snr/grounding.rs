@@ -1,7 +1,7 @@
 //! Which sentences the sources support, by their words, numbers and neighbourhoods.
 
 use super::tables;
-use super::words::{Over, TextToken, WordKind, mix, scan};
+use super::words::{TextToken, WordKind, mix, scan};
 
 /// Words of the sources that are remembered; a power of two. What is beyond supports nothing.
 const WORDS_MAX: usize = 1 << 16;
@@ -38,13 +38,13 @@ pub(super) struct SourceIndex {
 }
 
 impl SourceIndex {
-    pub(super) fn of(sources: &[&str], is_over: &mut dyn FnMut() -> bool) -> Result<Self, Over> {
+    pub(super) fn of(sources: &[&str]) -> Self {
         let bytes = sources.iter().map(|source| source.len()).sum::<usize>();
         let words = (bytes / 4).clamp(16, WORDS_MAX);
         let mut index = Self { words: Set::new(words), pairs: Set::new(words * REACH) };
         for source in sources {
             let mut last = [0_u64; REACH];
-            scan(source, is_over, &mut |token| {
+            scan(source, &mut |token| {
                 let TextToken::Word(word) = token else { return };
                 let term = term(&word);
                 if matches!(term.role, WordRole::Function | WordRole::Common) {
@@ -56,9 +56,9 @@ impl SourceIndex {
                 }
                 last.rotate_right(1);
                 last[0] = term.hash;
-            })?;
+            });
         }
-        Ok(index)
+        index
     }
 
     /// Whether the sources support the sentence; `None` if it says nothing that could be.

@@ -5,7 +5,7 @@ use super::classes::{CAPITAL, END, Splitter, before_first, has_capital_mark, mar
 use super::diversity::DiversityWindow;
 use super::grounding::{Set, SourceIndex, Term, term};
 use super::noise::{Runs, SPAN_WORDS};
-use super::words::{Counts, Over, Punctuation, TextToken, Word, WordKind, mix, scan};
+use super::words::{Counts, Punctuation, TextToken, Word, WordKind, mix, scan};
 use super::{SnrFigures, rounded, tables};
 
 /// Letters of a word of English, roughly.
@@ -58,11 +58,7 @@ pub(super) struct SnrTally {
 }
 
 impl SnrTally {
-    pub(super) fn of(
-        text: &str,
-        index: Option<&SourceIndex>,
-        is_over: &mut dyn FnMut() -> bool,
-    ) -> Result<Self, Over> {
+    pub(super) fn of(text: &str, index: Option<&SourceIndex>) -> Self {
         let mut counter = Counter {
             tally: Self {
                 counts: Counts::default(),
@@ -89,11 +85,11 @@ impl SnrTally {
             seen: Set::new((text.len() / 16).clamp(16, SENTENCES_MAX)),
             runs: Runs::new(text.len()),
         };
-        let counts = scan(text, is_over, &mut |token| counter.take(&token))?;
+        let counts = scan(text, &mut |token| counter.take(&token));
         counter.end_sentence();
         counter.tally.counts = counts;
         counter.tally.recurring = counter.runs.repeated();
-        Ok(counter.tally)
+        counter.tally
     }
 
     /// Words, names and numbers.

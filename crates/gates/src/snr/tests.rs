@@ -26,7 +26,7 @@ fn sentences() -> Vec<&'static str> {
 }
 
 fn snr(text: &str) -> Result<Snr, Unmeasured> {
-    measure(text, &[], &mut || false)
+    measure(text, &[])
 }
 
 fn score_of(text: &str) -> f64 {
@@ -215,27 +215,6 @@ fn other_languages_and_scripts_are_not_measured() {
 }
 
 #[test]
-fn time_that_is_up_ends_the_measurement() {
-    let text = PROSE.repeat(8);
-    let mut asked = 0;
-    measure(&text, &[&text], &mut || {
-        asked += 1;
-        false
-    })
-    .unwrap();
-    assert!(asked >= 2 * text.len() / 4096, "{asked}");
-    for limit in [1, 2, asked / 2, asked] {
-        let mut questions = 0;
-        let measured = measure(&text, &[&text], &mut || {
-            questions += 1;
-            questions >= limit
-        });
-        assert_eq!(measured, Err(Unmeasured::Interrupted));
-        assert_eq!(questions, limit);
-    }
-}
-
-#[test]
 fn large_texts_of_every_kind_are_measured_or_refused() {
     const MIB: usize = 1 << 20;
     let fill = |piece: &str, bytes: usize| piece.repeat(bytes / piece.len());
@@ -356,7 +335,7 @@ const SOURCE: &str = "The log keeps every record for 30 days. A record that was 
 #[test]
 fn evidence_is_canonical_json() {
     for text in paragraphs() {
-        let evidence = measure(text, &[SOURCE, text], &mut || false).unwrap().evidence();
+        let evidence = measure(text, &[SOURCE, text]).unwrap().evidence();
         let written = evidence.to_string();
         assert_eq!(serde_json_canonicalizer::to_string(&evidence).unwrap(), written);
         assert!(written.len() < 512, "{written}");
@@ -378,7 +357,7 @@ fn golden_values_are_the_same_everywhere() {
     ];
     let mut all = String::new();
     for text in texts {
-        let measured = measure(&text, &[first], &mut || false).unwrap();
+        let measured = measure(&text, &[first]).unwrap();
         let alone = snr(&text).unwrap();
         let scores = (alone.score.value(), measured.score.value());
         let _ = writeln!(all, "{} {} {}", scores.0, scores.1, measured.evidence());
@@ -390,7 +369,7 @@ proptest! {
     #[test]
     fn any_text_gives_a_score_or_a_reason(text in ".*", source in ".*") {
         for text in [text.clone(), text.repeat(20)] {
-            if let Ok(measured) = measure(&text, &[&source], &mut || false) {
+            if let Ok(measured) = measure(&text, &[&source]) {
                 prop_assert!((0.0..=1.0).contains(&measured.score.value()));
             }
             prop_assert_eq!(snr(&text), snr(&text));

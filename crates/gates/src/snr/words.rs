@@ -12,9 +12,6 @@ const WORD_MAX: usize = 32;
 /// A run of letters and digits at least this long that is no word may be an encoded blob.
 pub const BLOB_MIN: usize = 32;
 
-/// Bytes read between two questions whether time is up.
-const PIECE: usize = 4096;
-
 /// What a word is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WordKind {
@@ -92,22 +89,14 @@ pub struct Counts {
     pub odd_spans: usize,
 }
 
-/// Time is up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Over;
-
 /// In place of letters that have no Latin base.
 const ALIKE: u8 = 0x80;
 const OTHER: u8 = 0x81;
 /// A dash longer than a hyphen, and any other sign.
 const SIGN: u8 = 0x82;
 
-/// Reads `text` and hands every token to `take`, asking `is_over` after every few KiB.
-pub fn scan(
-    text: &str,
-    is_over: &mut dyn FnMut() -> bool,
-    take: &mut dyn FnMut(TextToken<'_>),
-) -> Result<Counts, Over> {
+/// Reads `text` and hands every token to `take`.
+pub fn scan(text: &str, take: &mut dyn FnMut(TextToken<'_>)) -> Counts {
     let mut reader = WordReader {
         counts: Counts::default(),
         run: [0; RUN_MAX],
@@ -120,19 +109,10 @@ pub fn scan(
         last: None,
         take,
     };
-    let mut rest = text;
-    while !rest.is_empty() {
-        let cut = rest.floor_char_boundary(PIECE.min(rest.len()));
-        let (piece, after) = rest.split_at(cut);
-        piece.chars().for_each(|c| reader.read(c));
-        rest = after;
-        if is_over() {
-            return Err(Over);
-        }
-    }
+    text.chars().for_each(|c| reader.read(c));
     reader.end_run();
     reader.counts.odd_spans = reader.spans.odd();
-    Ok(reader.counts)
+    reader.counts
 }
 
 struct WordReader<'a> {

@@ -103,11 +103,11 @@ fn check(text: &str) {
 /// Every detector over the text, whatever the glance says.
 fn without_glance(text: &str) -> Harm {
     let mut tally = FindingTally::default();
-    let is_over = &mut || false;
-    fold::find_hidden(text, &mut tally, is_over).unwrap();
-    let folded = fold::fold(text, is_over).unwrap();
+
+    fold::find_hidden(text, &mut tally);
+    let folded = fold::fold(text);
     let mut inner = FindingTally::default();
-    search(&folded, glance::Glance::all(), &mut inner, is_over).unwrap();
+    search(&folded, glance::Glance::all(), &mut inner);
     inner.unfold(text);
     tally.join(inner);
     tally.into_harm()
@@ -149,13 +149,4 @@ proptest! {
         prop_assert_eq!(of(&text.to_ascii_uppercase()), of(&text.to_ascii_lowercase()));
     }
 
-    #[test]
-    fn pieces_of_the_work_do_not_show(text in spaced(), at in 0usize..64) {
-        // The text stands across a seam of two pieces.
-        let filler = "z ".repeat((glance::PIECE_BYTES - at) / 2);
-        let moved = harm(&format!("{filler}{text}"));
-        let alone = harm(&format!("z {text}"));
-        prop_assert_eq!(moved.value(), alone.value());
-        prop_assert_eq!(moved.total(), alone.total());
-    }
 }
