@@ -87,7 +87,7 @@ async fn answer(
     loop {
         match answer.next().await? {
             AnswerPart::Text(piece) => text.push_str(&piece),
-            AnswerPart::Prompt(_) | AnswerPart::Thought(_) => {}
+            AnswerPart::Prompt(_) | AnswerPart::Thought(_) | AnswerPart::CallToken => {}
             AnswerPart::End(end) => {
                 let is_ended = end.finish_reason == FinishReason::Stop;
                 return Ok((ClaimedAnswer { text, is_ended }, end.logprobs));

@@ -3,6 +3,7 @@
 pub mod edge;
 pub mod remote;
 
+use std::mem::take;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::{Duration, Instant};
 
@@ -15,6 +16,7 @@ use bizra_domain::inference::{
 use bizra_proof::bytes::to_hex;
 use futures_util::FutureExt;
 use tokio::sync::mpsc;
+use tokio::time::timeout_at;
 
 use crate::messages::addr::{Deadline, Reply};
 
@@ -110,53 +112,185 @@ async fn begin(
     pieces.send(begun).await.map_err(|_| BackendError::Cancelled)
 }
 
-/// Takes an answer of `model` piece by piece, and hands each on to `pieces`. When the time is over, what came so
-/// far is the answer.
-async fn receive(
-    answer: &mut ServerAnswer,
-    model: &str,
-    pieces: Option<&mpsc::Sender<AnswerPiece>>,
-    deadline: Deadline,
+/// Interruptions of one answer by a full KV cache. Each is followed by a larger reservation, so few occur.
+const PREEMPTIONS_MAX: u32 = 64;
+
+/// Identical tokens in a row after which Ollama ends a stream without a last frame.
+const REPEATS_CUT: usize = 30;
+
+/// Least time between two signs of progress for tokens that are not streamed.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The answer to one request so far, across preemptions.
+#[derive(Debug)]
+struct Partial<'r> {
+    request: &'r InferenceRequest,
+    pieces: Option<&'r mpsc::Sender<AnswerPiece>>,
     began: Instant,
-) -> Result<Received, Broken> {
-    let (mut text, mut thoughts, mut count) = (String::new(), String::new(), 0);
-    let mut time_to_first_token = None;
-    loop {
-        let part = match tokio::time::timeout_at(deadline.instant(), answer.next()).await {
-            Ok(Ok(part)) => part,
-            Ok(Err(error)) => {
-                return Err(Broken::Server { error, was_shown: pieces.is_some() && count > 0 });
-            }
-            Err(_) if text.is_empty() => return Err(Broken::Late),
-            Err(_) => AnswerPart::End(AnswerEnd::new(FinishReason::Timeout)),
-        };
-        let piece = match part {
-            AnswerPart::Prompt(prompt_tokens) => {
-                AnswerPiece::Begun { model: model.to_owned(), prompt_tokens }
-            }
-            AnswerPart::Thought(thought) => {
-                thoughts.push_str(&thought);
-                AnswerPiece::Thought(thought)
-            }
-            AnswerPart::Text(piece) => {
-                text.push_str(&piece);
-                AnswerPiece::Text(piece)
-            }
-            AnswerPart::End(end) => {
-                let duration = began.elapsed();
-                let time_to_first_token = time_to_first_token.unwrap_or(duration);
-                return Ok(Received { text, thoughts, count, end, time_to_first_token, duration });
-            }
-        };
-        if !matches!(piece, AnswerPiece::Begun { .. }) {
-            time_to_first_token.get_or_insert_with(|| began.elapsed());
-            count += 1;
+    text: String,
+    thoughts: String,
+    /// Pieces of both, about one token each.
+    count: usize,
+    /// Those of them that came before the last preemption.
+    kept: usize,
+    /// Trailing whitespace of the text that the continuation may repeat.
+    overlap: String,
+    prompt_tokens: Option<usize>,
+    time_to_first_token: Option<Duration>,
+    preemptions: u32,
+}
+
+impl<'r> Partial<'r> {
+    fn new(
+        request: &'r InferenceRequest,
+        pieces: Option<&'r mpsc::Sender<AnswerPiece>>,
+        began: Instant,
+    ) -> Self {
+        Self {
+            request,
+            pieces,
+            began,
+            text: String::new(),
+            thoughts: String::new(),
+            count: 0,
+            kept: 0,
+            overlap: String::new(),
+            prompt_tokens: None,
+            time_to_first_token: None,
+            preemptions: 0,
         }
-        // The next piece is taken from the server when this one was taken from here.
-        if let Some(pieces) = pieces
-            && pieces.send(piece).await.is_err()
-        {
-            return Err(Broken::Unwanted);
+    }
+
+    /// Awaits an answer of `model` and hands on each piece. At the deadline the text so far is the answer.
+    async fn receive(
+        &mut self,
+        answer: impl Future<Output = Result<ServerAnswer, ServerError>>,
+        model: &str,
+        deadline: Deadline,
+    ) -> Result<Received, Broken> {
+        let mut answer = match timeout_at(deadline.instant(), answer).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error)) => return self.failed(error, 0),
+            Err(_) => return self.timed_out(),
+        };
+        let (mut last, mut repeats, mut progress_at) = (String::new(), 0, Instant::now());
+        loop {
+            let part = match timeout_at(deadline.instant(), answer.next()).await {
+                Ok(Ok(part)) => part,
+                Ok(Err(error)) => return self.failed(error, repeats),
+                Err(_) => return self.timed_out(),
+            };
+            if let AnswerPart::Text(text) | AnswerPart::Thought(text) = &part {
+                self.time_to_first_token.get_or_insert_with(|| self.began.elapsed());
+                self.count += 1;
+                repeats = if text.trim() == last { repeats + 1 } else { 1 };
+                text.trim().clone_into(&mut last);
+            }
+            let piece = match part {
+                AnswerPart::Prompt(tokens) => {
+                    self.prompt_tokens.get_or_insert(tokens);
+                    self.begun(model)
+                }
+                AnswerPart::CallToken if progress_at.elapsed() < PROGRESS_INTERVAL => continue,
+                AnswerPart::CallToken => {
+                    progress_at = Instant::now();
+                    self.begun(model)
+                }
+                AnswerPart::Thought(thought) => {
+                    self.thoughts.push_str(&thought);
+                    AnswerPiece::Thought(thought)
+                }
+                AnswerPart::Text(text) => {
+                    let Some(text) = self.without_overlap(text) else { continue };
+                    self.text.push_str(&text);
+                    AnswerPiece::Text(text)
+                }
+                AnswerPart::End(end) => return Ok(self.end(end)),
+            };
+            // The next piece is taken from the server when this one was taken from here.
+            if let Some(pieces) = self.pieces
+                && pieces.send(piece).await.is_err()
+            {
+                return Err(Broken::Unwanted);
+            }
+        }
+    }
+
+    /// The request that resumes the answer after a preemption; `None` if it cannot be resumed.
+    fn resume(&mut self) -> Option<InferenceRequest> {
+        self.preemptions += 1;
+        if self.preemptions > PREEMPTIONS_MAX {
+            return None;
+        }
+        // Reasoning cannot be prefilled, so an answer that nobody has seen is better made anew.
+        if self.pieces.is_none() && !(self.request.is_continuable() && self.thoughts.is_empty()) {
+            (self.text, self.thoughts, self.count) = Default::default();
+        }
+        // Chat templates trim a prefill, and a lone space is tokenized badly.
+        let prefill = self.text.trim_end();
+        let mut next = self.request.continued(prefill)?;
+        if !prefill.is_empty() && !self.thoughts.is_empty() {
+            next.reasoning_effort = Some("none");
+        }
+        next.max_tokens = next.max_tokens.saturating_sub(self.count);
+        (self.overlap, self.kept) = (self.text[prefill.len()..].to_owned(), self.count);
+        Some(next)
+    }
+
+    /// `text` without the whitespace that was sent before the preemption; `None` if nothing is left.
+    fn without_overlap(&mut self, mut text: String) -> Option<String> {
+        let same = text.chars().zip(self.overlap.chars()).take_while(|(a, b)| a == b);
+        let bytes: usize = same.map(|(letter, _)| letter.len_utf8()).sum();
+        text.drain(..bytes);
+        self.overlap.drain(..if text.is_empty() { bytes } else { self.overlap.len() });
+        Some(text).filter(|text| !text.is_empty())
+    }
+
+    fn begun(&self, model: &str) -> AnswerPiece {
+        let prompt_tokens =
+            self.prompt_tokens.unwrap_or_else(|| estimate::prompt_tokens(self.request));
+        AnswerPiece::Begun { model: model.to_owned(), prompt_tokens }
+    }
+
+    /// The outcome of a server's error that came after `repeats` identical pieces.
+    fn failed(&mut self, error: ServerError, repeats: usize) -> Result<Received, Broken> {
+        let is_cut = match error {
+            ServerError::BrokenOff(_) | ServerError::Unreadable(_) => repeats >= REPEATS_CUT,
+            ServerError::Preempted => self.count >= self.request.max_tokens,
+            ServerError::TooLong { .. } => self.kept > 0,
+            _ => false,
+        };
+        if is_cut {
+            return Ok(self.end(AnswerEnd::new(FinishReason::Length)));
+        }
+        Err(Broken::Server { error, was_shown: self.pieces.is_some() && self.count > 0 })
+    }
+
+    fn timed_out(&mut self) -> Result<Received, Broken> {
+        if self.text.is_empty() {
+            Err(Broken::Late)
+        } else {
+            Ok(self.end(AnswerEnd::new(FinishReason::Timeout)))
+        }
+    }
+
+    fn end(&mut self, mut end: AnswerEnd) -> Received {
+        if self.kept > 0 {
+            // To the server, the kept tokens were part of the prompt.
+            let prompt_tokens = end.prompt_tokens.map(|tokens| tokens.saturating_sub(self.kept));
+            end.prompt_tokens = self.prompt_tokens.or(prompt_tokens);
+            end.cached_tokens = end.cached_tokens.min(end.prompt_tokens);
+            end.completion_tokens =
+                end.completion_tokens.map(|tokens| tokens.saturating_add(self.kept));
+        }
+        let duration = self.began.elapsed();
+        Received {
+            text: take(&mut self.text),
+            thoughts: take(&mut self.thoughts),
+            count: self.count,
+            end,
+            time_to_first_token: self.time_to_first_token.unwrap_or(duration),
+            duration,
         }
     }
 }
@@ -197,8 +331,9 @@ impl Received {
             is_estimated: prompt_tokens.is_none() || completion_tokens.is_none(),
             prompt_tokens: prompt_tokens.unwrap_or_else(|| estimate::prompt_tokens(request)),
             cached_tokens,
-            completion_tokens: completion_tokens
-                .unwrap_or_else(|| estimate::answer_tokens(&self.text, self.count)),
+            completion_tokens: completion_tokens.unwrap_or_else(|| {
+                estimate::answer_tokens(&self.text, self.count).min(request.max_tokens)
+            }),
             text: self.text,
             thoughts: self.thoughts,
             stop_sequence,

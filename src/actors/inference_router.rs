@@ -22,11 +22,12 @@ use bizra_domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{Demand, LOCAL, member_account};
+use bizra_domain::ledger::{Demand, LOCAL, OWNER, member_account};
 use bizra_domain::rate::ClientAddr;
 use bizra_gates::gate::{GateInput, Receipt, Surroundings};
 use bizra_gates::profile::GateProfile;
 use bizra_p2p::link::PeerPlace;
+use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{EnvelopeId, SealError};
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
@@ -351,6 +352,11 @@ impl InferenceRouterActor {
         let hold = self.accounts.reserve(client, demand).await?;
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
+        request.is_streamed = progress.is_some();
+        // Hashed, because it is sent to model servers.
+        request.cache_salt = Some(&hold.reservation.account)
+            .filter(|it| *it != OWNER)
+            .map(|it| domain_separated_digest(it.as_bytes()).to_hex());
         let answer = self.answer(request_id, &hold, request, progress, envelope_id, deadline).await;
         let is_owed = match &answer {
             Ok(_) | Err(InferenceError::Cancelled) => true,
@@ -415,6 +421,10 @@ impl InferenceRouterActor {
         };
         let bill = Box::new(attempts.bill(&generated));
         bill.clone().owe();
+        if tier != Tier::Edge && request.cache_salt.is_some() {
+            // A model server may share its cache between accounts, and a hit would confirm another user's prompt.
+            generated.cached_tokens = None;
+        }
         generated.settle_calls(&request);
         generated.keeps_form(&request).map_err(InferenceError::Format)?;
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
-use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::conversation::{Form, Role};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, Response, Url};
 use serde_json::{Map, Value};
@@ -125,7 +125,14 @@ impl OpenAiServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<OpenAiStream, ServerError> {
-        self.ask(model, request.form, body(model, request), ExpectedAnswer::default()).await
+        let mut body = body(model, request);
+        if let Some(salt) = &request.cache_salt {
+            // vLLM and SGLang partition their prefix cache by it.
+            body.insert("cache_salt".to_owned(), salt.as_str().into());
+        }
+        let is_prefill = request.form == Form::Chat && request.prompt_role == Role::Assistant;
+        let begun = if is_prefill { request.prompt.clone() } else { String::new() };
+        self.ask(model, request.form, body, ExpectedAnswer { begun, is_call: false }).await
     }
 
     /// Asks for what a server has beside the interface: `path` is that from its root. Without a body it
@@ -162,19 +169,22 @@ impl OpenAiServer {
         mut body: Map<String, Value>,
         asked: ExpectedAnswer,
     ) -> Result<OpenAiStream, ServerError> {
+        let mut how = self.how();
         // A few times at most: each refusal takes away something that was asked for.
         loop {
-            let how = self.how();
             how.write(&mut body);
             let answer = self.send(form, &body, how).await?;
             if answer.status().is_success() {
+                // Only now: a refusal that merely quotes a prompt must not change how everybody is served.
+                self.can.stream.fetch_and(how.streams, Ordering::Relaxed);
+                self.can.count.fetch_and(how.asks_for_usage, Ordering::Relaxed);
                 return self.begin(answer, how, asked).await;
             }
             let error = refusal(answer, model, self.waits.probe).await;
             let ServerError::Rejected { status: 400 | 422, reason } = &error else {
                 return Err(error);
             };
-            if !leave_out(&mut body, reason) && !self.can_do_without(how, reason) {
+            if !leave_out(&mut body, reason) && !how.relax(reason) {
                 return Err(error);
             }
         }
@@ -202,23 +212,6 @@ impl OpenAiServer {
         }
     }
 
-    /// Whether the server refused a way of answering that it need not be asked for.
-    fn can_do_without(&self, how: How, reason: &str) -> bool {
-        if !how.streams {
-            return false;
-        }
-        if how.asks_for_usage && reason.contains("stream_options") {
-            self.can.count.store(false, Ordering::Relaxed);
-            return true;
-        }
-        let mut words = reason.split(|c: char| !c.is_alphanumeric());
-        if words.any(|word| ["stream", "streaming", "streamed"].contains(&word)) {
-            self.can.stream.store(false, Ordering::Relaxed);
-            return true;
-        }
-        false
-    }
-
     async fn begin(
         &self,
         answer: Response,
@@ -234,7 +227,7 @@ impl OpenAiServer {
         let parts = whole(answer, asked).await?.into_iter().rev();
         let is_empty = |part: &AnswerPart| match part {
             AnswerPart::Thought(text) | AnswerPart::Text(text) => text.is_empty(),
-            AnswerPart::Prompt(_) | AnswerPart::End(_) => false,
+            AnswerPart::Prompt(_) | AnswerPart::CallToken | AnswerPart::End(_) => false,
         };
         Ok(OpenAiStream::Whole(parts.filter(|part| !is_empty(part)).collect()))
     }

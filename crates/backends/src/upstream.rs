@@ -234,7 +234,17 @@ pub(super) async fn refusal(answer: Response, model: &str, wait: Duration) -> Se
             }
             ServerError::Rejected { status: status.as_u16(), reason }
         }
-        _ => ServerError::Refused(reason),
+        _ => server_error(&reason),
+    }
+}
+
+/// The error for a failure that a server reports, in a 5xx response or inside a stream.
+pub(super) fn server_error(reason: &str) -> ServerError {
+    // llama.cpp's words to every running request when their shared KV cache is full.
+    if reason.starts_with("Context size has been exceeded") {
+        ServerError::Preempted
+    } else {
+        ServerError::Refused(clip(reason))
     }
 }
 

@@ -10,6 +10,7 @@ pub mod fairness;
 pub mod first_tokens;
 pub mod fit;
 pub mod image;
+pub mod kv_cache;
 pub mod logprobs;
 pub mod recorded;
 pub mod request;
@@ -196,6 +197,10 @@ pub struct InferenceRequest {
     pub model: Option<String>,
     /// Whether another node asks. Then no further node is asked, so that no request goes in circles.
     pub is_from_peer: bool,
+    /// Prompt caches are shared only between requests with the same salt. Set by the router; `None` for the owner.
+    pub cache_salt: Option<String>,
+    /// Whether text reaches the caller as it is generated, and so cannot be taken back. Set by the router.
+    pub is_streamed: bool,
     /// The only backend that may answer, by its name or a member's node id.
     pub backend: Option<String>,
     /// How hard its hardest turn is, so that a conversation stays with the model that it needed once.

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
 use bizra_backends::edge::llama_server::LlamaServerSettings;
-use bizra_backends::edge::process::EngineProcess;
 use bizra_backends::models::tuning::Tuning;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::Form;
@@ -30,7 +29,7 @@ use tracing::{info, warn};
 
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext};
 use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
-use crate::actors::backend::{Broken, NO_DECISIONS, Received, answer, begin, receive};
+use crate::actors::backend::{Broken, NO_DECISIONS, Partial, answer, begin};
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::event::Events;
@@ -159,12 +158,13 @@ impl EdgeBackend {
         let place = self.places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&seen.name, &request, pieces.as_ref()).await?;
-        let mut tries = 1;
+        let (mut tries, arrival) = (1, Timestamp::now());
+        let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
         let mut generated = loop {
             let lease = self.cache.take(&seen).await?;
             let LoadedModel { engine, digest } = &lease.model;
-            let asked = ask(&**engine, &seen.name, &request, pieces.as_ref(), deadline, began);
-            let broken = match asked.await {
+            let asked = engine.begin(resumed.as_ref().unwrap_or(&request), arrival);
+            let broken = match partial.receive(asked, &seen.name, deadline).await {
                 Ok(received) => {
                     lease.count_answer(received.duration);
                     let (digest, build) = (digest.clone(), engine.build().to_owned());
@@ -185,6 +185,16 @@ impl EdgeBackend {
                 }
                 Broken::Server { error, was_shown } => (error, was_shown),
             };
+            if error == ServerError::Preempted {
+                info!(
+                    actor = NAME,
+                    model = seen.name,
+                    "the KV cache is full; a request is preempted"
+                );
+                resumed =
+                    Some(partial.resume().ok_or(BackendError::Busy { backend: NAME.to_owned() })?);
+                continue;
+            }
             if is_decision && matches!(error, ServerError::Rejected { status: 404, .. }) {
                 let build = engine.build();
                 let reason = format!("{build} answers no typed questions; that takes a newer one");
@@ -216,6 +226,7 @@ impl EdgeBackend {
                 return Err(BackendError::Unavailable(reason));
             }
             tries += 1;
+            (partial, resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
         };
         // As it is listed: another model here may have the same name of its own.
         generated.model = seen.name;
@@ -350,23 +361,6 @@ const END_WAIT: Duration = Duration::from_secs(10);
 
 /// The same after it refused to answer, which is rarely its last word.
 const END_WAIT_SHORT: Duration = Duration::from_millis(200);
-
-/// Has an engine answer.
-async fn ask(
-    engine: &dyn EngineProcess,
-    model: &str,
-    request: &InferenceRequest,
-    pieces: Option<&mpsc::Sender<AnswerPiece>>,
-    deadline: Deadline,
-    began: Instant,
-) -> Result<Received, Broken> {
-    let begun =
-        tokio::time::timeout_at(deadline.instant(), engine.begin(request, Timestamp::now())).await;
-    match begun.map_err(|_| Broken::Late)? {
-        Ok(mut answer) => receive(&mut answer, model, pieces, deadline, began).await,
-        Err(error) => Err(Broken::Server { error, was_shown: false }),
-    }
-}
 
 /// What is said of a request that the model cannot read, whoever runs it.
 fn of_the_request(error: &ServerError) -> Option<BackendError> {

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::actors::backend::{Broken, NO_DECISIONS, answer, begin, receive};
+use crate::actors::backend::{Broken, NO_DECISIONS, Partial, answer, begin};
 use crate::messages::addr::Deadline;
 use crate::messages::backend::BackendMsg;
 
@@ -298,11 +298,29 @@ impl RemoteBackend {
         let model = self.choose(&request, &seen)?;
         self.can_serve(&request, model)?;
         let place = self.places.acquire().await;
-        let _place = place.map_err(|_| BackendError::Cancelled)?;
+        let mut place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&model.name, &request, pieces.as_ref()).await?;
-        let answer = self.server.answer(&model.name, &request).await;
+        let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
+        let received = loop {
+            let asked = self.server.answer(&model.name, resumed.as_ref().unwrap_or(&request));
+            match partial.receive(asked, &model.name, deadline).await {
+                Err(Broken::Server { error: ServerError::Preempted, .. }) => {
+                    let next = partial
+                        .resume()
+                        .ok_or_else(|| self.failure(ServerError::Preempted, &seen))?;
+                    // The server's cache cannot be measured from here, so the request resumes alone.
+                    drop(place);
+                    let all = self
+                        .places
+                        .acquire_many(u32::try_from(self.parallel()).unwrap_or(u32::MAX));
+                    (place, resumed) =
+                        (all.await.map_err(|_| BackendError::Cancelled)?, Some(next));
+                }
+                received => break received,
+            }
+        };
         let no_logprobs = "gives no log probabilities";
-        let mut answer = answer.map_err(|error| match error {
+        let failure = |error| match error {
             ServerError::Rejected { reason, .. }
                 if request.logprobs.is_some() && reason.contains("logprobs") =>
             {
@@ -324,14 +342,13 @@ impl RemoteBackend {
                 self.unable("images", model, &format!("cannot be shown pictures: {reason}"))
             }
             error => self.failure(error, &seen),
-        })?;
-        let received = receive(&mut answer, &model.name, pieces.as_ref(), deadline, began).await;
+        };
         let received = received.map_err(|broken| match broken {
             Broken::Unwanted => BackendError::Cancelled,
             Broken::Late => {
                 BackendError::Timeout { backend: self.name().to_owned(), stage: WaitStage::Total }
             }
-            Broken::Server { error, .. } => self.failure(error, &seen),
+            Broken::Server { error, .. } => failure(error),
         })?;
         let has_none = received.end.logprobs.is_empty() && !received.text.is_empty();
         if request.logprobs.is_some() && has_none {
@@ -351,6 +368,7 @@ impl RemoteBackend {
             ServerError::TurnedAway { status, retry_after } => {
                 BackendError::TurnedAway { backend, status, retry_after }
             }
+            ServerError::Preempted => BackendError::Busy { backend },
             ServerError::Silent(_) => {
                 BackendError::Timeout { backend, stage: WaitStage::FirstToken }
             }

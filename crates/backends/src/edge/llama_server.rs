@@ -6,6 +6,8 @@
 //! spells them in its own way. It would also read a control token wherever a caller writes one (as of
 //! autumn 2026, llama.cpp issue 28249), so the node breaks their spelling before.
 
+mod sequence;
+
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -13,12 +15,14 @@ use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use bizra_config::{EdgeConfig, Engine, Speculation};
-use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::{ChatTurn, Form, Role, plain_text};
+use bizra_domain::inference::kv_cache::{KvScheduler, SequenceRequest};
 use bizra_domain::inference::schema::simplify;
 use bizra_domain::inference::tools::{AnswerFormat, move_references};
 use bizra_domain::inference::{
     InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT,
+    estimate,
 };
 use bizra_engine::chat_template::{arrangements, is_complete};
 use bizra_engine::program::control_tokens;
@@ -28,14 +32,16 @@ use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
+pub use sequence::LlamaServerAnswer;
 use serde_json::{Map, Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::edge::process::{EngineProcess, Killer, LIFE_WAIT, Process};
+use crate::edge::llama_server::sequence::{Scheduler, Sequence};
+use crate::edge::process::{EngineProcess, LIFE_WAIT, Process};
 use crate::model_server::ServerAnswer;
 use crate::models::engine::installed;
+use crate::openai::OpenAiServer;
 use crate::openai::chat::{ExpectedAnswer, body, message};
-use crate::openai::{OpenAiServer, OpenAiStream};
 use crate::upstream::{Access, ServerWaits};
 
 /// What the program is called.
@@ -56,6 +62,9 @@ const BATCH_TOKENS: &str = "512";
 
 /// The longest between two signs of progress: a batch on a slow machine.
 const PROGRESS_WAIT: Duration = Duration::from_secs(300);
+
+/// Tokens assumed for an image until the server has counted them.
+const IMAGE_TOKENS: usize = 1024;
 
 /// Begins what a server says of its build if that was made without llama.cpp's history.
 const NO_BUILD: &str = "b0-";
@@ -164,6 +173,7 @@ pub fn version(program: &Path) -> Result<String, String> {
 pub struct LlamaServer {
     server: OpenAiServer,
     process: Process,
+    scheduler: Scheduler,
     build: String,
     has_template: bool,
     control: ControlTokens,
@@ -253,16 +263,22 @@ impl LlamaServer {
             let asked = tokio::task::spawn_blocking(move || version(&program)).await;
             build = asked.ok().and_then(Result::ok).unwrap_or(build);
         }
+        let number = |value: &Value| value.as_u64().and_then(|it| usize::try_from(it).ok());
+        let context = number(&props["default_generation_settings"]["n_ctx"])
+            .unwrap_or(settings.context_tokens);
+        let slots = number(&props["total_slots"]).unwrap_or(settings.parallel);
         Ok(Self {
             server,
             process,
+            scheduler: Scheduler::new(KvScheduler::new(context, slots)),
             build: format!("llama.cpp {build}"),
             has_template: !text("chat_template").is_empty(),
             control: control.map_err(EngineError::Header)?,
         })
     }
 
-    /// Begins to answer, as of `now`: some chat templates tell the date.
+    /// Begins to answer once the KV cache has room. `now` is the arrival time: some chat templates print the date,
+    /// and earlier requests have priority. The answer may end with [`ServerError::Preempted`].
     ///
     /// # Errors
     /// [`ServerError::Rejected`] when the chat template refuses the conversation,
@@ -272,17 +288,9 @@ impl LlamaServer {
         request: &InferenceRequest,
         now: Timestamp,
     ) -> Result<LlamaServerAnswer, ServerError> {
-        let abandoned = AbandonedWork(Some((self.process.killer(), self.server.clone())));
-        let asked = tokio::select! {
-            asked = self.ask(request, now) => asked,
-            () = frozen(&self.server) => Err(ServerError::Silent(LIFE_WAIT)),
-        };
-        match asked {
-            Ok(stream) => Ok(LlamaServerAnswer { stream, abandoned }),
-            Err(error) => {
-                abandoned.done();
-                Err(error)
-            }
+        tokio::select! {
+        asked = self.ask(request, now) => asked,
+        () = frozen(&self.server) => Err(ServerError::Silent(LIFE_WAIT)),
         }
     }
 
@@ -290,11 +298,68 @@ impl LlamaServer {
         &self,
         request: &InferenceRequest,
         now: Timestamp,
-    ) -> Result<OpenAiStream, ServerError> {
+    ) -> Result<LlamaServerAnswer, ServerError> {
+        let mut sequence = Sequence::new(&self.scheduler, &self.server, &self.process);
         if request.form == Form::Decision {
             let questions = self.control.broken(&request.prompt);
-            return self.server.decide("", questions.as_ref().unwrap_or(&request.prompt)).await;
+            let decided = self.server.decide("", questions.as_ref().unwrap_or(&request.prompt));
+            return sequence.run(decided, 1).await;
         }
+        let (form, mut body, expected) = self.prepare(request, now).await?;
+        let token_ids = self.tokenize(form, &body).await?;
+        let context = self.scheduler.borrow().capacity();
+        // Or it would wait for an empty cache, and hold up others, only to be refused.
+        if token_ids.len() >= context {
+            return Err(ServerError::TooLong { tokens: token_ids.len(), context });
+        }
+        let text_tokens =
+            if token_ids.is_empty() { estimate::prompt_tokens(request) } else { token_ids.len() };
+        let images: usize = request.messages().map(|it| it.images.len()).sum();
+        let assignment = sequence.admit(SequenceRequest {
+            arrival: now.as_nanosecond(),
+            cache_salt: request.cache_salt.clone(),
+            token_ids,
+            prompt_tokens: text_tokens + images * IMAGE_TOKENS,
+            max_tokens: request.max_tokens,
+            is_preemptible: !request.is_streamed || request.is_continuable() || expected.is_call,
+        });
+        let assignment = assignment.await?;
+        body.insert("id_slot".to_owned(), assignment.slot.into());
+        body.insert("cache_prompt".to_owned(), assignment.may_reuse_cache.into());
+        // A part for each token and for each batch of the prompt, at most.
+        sequence.run(self.server.ask("", form, body, expected), 2 * context).await
+    }
+
+    /// Token ids of the prompt in `body`, without images. Empty if the server refuses: the request itself then gets the
+    /// error.
+    async fn tokenize(
+        &self,
+        form: Form,
+        body: &Map<String, Value>,
+    ) -> Result<Vec<u32>, ServerError> {
+        let tokens = async {
+            let prompt = match form {
+                Form::Chat => {
+                    self.server.call("apply-template", Some(&json!(body))).await?["prompt"].take()
+                }
+                Form::Completion | Form::Decision => json!(body.get("prompt")),
+            };
+            let asked = json!({ "content": prompt, "add_special": true });
+            Ok(self.server.call("tokenize", Some(&asked)).await?["tokens"].take())
+        };
+        match tokens.await {
+            Ok(tokens) => Ok(serde_json::from_value(tokens).unwrap_or_default()),
+            Err(error @ (ServerError::Unreachable(_) | ServerError::Silent(_))) => Err(error),
+            Err(_) => Ok(Vec::new()),
+        }
+    }
+
+    /// Endpoint, body and expected answer of a chat or completion request.
+    async fn prepare(
+        &self,
+        request: &InferenceRequest,
+        now: Timestamp,
+    ) -> Result<(Form, Map<String, Value>, ExpectedAnswer), ServerError> {
         let sampling = &request.sampling;
         // What the built-in engine does for whoever asks for nothing.
         let sampling = Sampling {
@@ -336,7 +401,7 @@ impl LlamaServer {
         }
         if request.form == Form::Completion {
             let asked = ExpectedAnswer { is_call, ..ExpectedAnswer::default() };
-            return self.server.ask("", Form::Completion, body, asked).await;
+            return Ok((Form::Completion, body, asked));
         }
         // Told by a replay as well. Templates that ask the clock themselves get today's.
         let date = strtime::format("%d %b %Y", &now.to_zoned(TimeZone::UTC)).unwrap_or_default();
@@ -351,8 +416,8 @@ impl LlamaServer {
             body.get_mut(texts).into_iter().for_each(|texts| self.control.break_in(texts));
         }
         let begun = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
-        let asked = ExpectedAnswer { is_call, begun: begun.unwrap_or_default() };
-        self.server.ask("", Form::Chat, body, asked).await
+        let begun = begun.map(|text| self.control.broken(&text).unwrap_or(text));
+        Ok((Form::Chat, body, ExpectedAnswer { is_call, begun: begun.unwrap_or_default() }))
     }
 
     /// Arranges a conversation as the model's chat template takes it, if it does not just take turns.
@@ -413,52 +478,6 @@ async fn frozen(server: &OpenAiServer) {
         sleep(LIFE_PAUSE).await;
         if timeout(LIFE_WAIT, Box::pin(server.call("health", None))).await.is_err() {
             return;
-        }
-    }
-}
-
-/// An answer on its way. Dropping it makes the server stop, which is ended if it does not.
-#[derive(Debug)]
-pub struct LlamaServerAnswer {
-    stream: OpenAiStream,
-    abandoned: AbandonedWork,
-}
-
-impl LlamaServerAnswer {
-    /// The next part. Nothing follows [`AnswerPart::End`].
-    ///
-    /// # Errors
-    /// As [`OpenAiStream::next`].
-    pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
-        let Some((_, server)) = &self.abandoned.0 else { return self.stream.next().await };
-        let part = tokio::select! {
-            biased;
-            part = self.stream.next() => part,
-            () = frozen(server) => Err(ServerError::Stalled(LIFE_WAIT)),
-        };
-        if matches!(part, Ok(AnswerPart::End(_)) | Err(_)) {
-            self.abandoned.0 = None;
-        }
-        part
-    }
-}
-
-/// A request that whoever asked may leave, until it is done.
-#[derive(Debug)]
-struct AbandonedWork(Option<(Killer, OpenAiServer)>);
-
-impl AbandonedWork {
-    /// It was answered, or refused.
-    fn done(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for AbandonedWork {
-    fn drop(&mut self) {
-        if let Some((killer, server)) = self.0.take() {
-            // Not answered from beside the work, as its health is.
-            killer.kill_unless(async move { _ = server.call("slots", None).await });
         }
     }
 }
@@ -620,7 +639,9 @@ mod tests {
             }
         });
         let server = OpenAiServer::new(&url, ServerWaits::default(), &Access::default()).unwrap();
-        drop(AbandonedWork(Some((process.killer(), server))));
+        let sequence = Sequence::new(&Scheduler::new(KvScheduler::new(512, 1)), &server, &process);
+        // Polled once, and dropped while it runs.
+        assert!(timeout(Duration::ZERO, sequence.run(std::future::pending(), 1)).await.is_err());
         process
     }
 

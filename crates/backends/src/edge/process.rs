@@ -60,7 +60,7 @@ pub async fn answer_text(
     loop {
         match answer.next().await? {
             AnswerPart::Text(piece) => text.push_str(&piece),
-            AnswerPart::Prompt(_) | AnswerPart::Thought(_) => {}
+            AnswerPart::Prompt(_) | AnswerPart::Thought(_) | AnswerPart::CallToken => {}
             AnswerPart::End(_) => return Ok(text),
         }
     }

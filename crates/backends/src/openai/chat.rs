@@ -147,6 +147,7 @@ impl OpenAiChat {
         }
         self.stop_sequence = delta.stop_sequence.or(self.stop_sequence.take());
         self.bytes += delta.text.len() + delta.thought.len();
+        let has_call = !delta.calls.is_empty();
         self.bytes += delta.calls.into_iter().map(|call| self.calls.add(call)).sum::<usize>();
         if self.bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
             return Err(too_long());
@@ -156,7 +157,7 @@ impl OpenAiChat {
         }
         if self.asked.is_call {
             self.called.push_str(&delta.text);
-            return Ok(None);
+            return Ok((!delta.text.is_empty()).then_some(AnswerPart::CallToken));
         }
         self.logprobs.extend(delta.logprobs);
         let text = without(&mut self.asked.begun, delta.text);
@@ -165,7 +166,7 @@ impl OpenAiChat {
             self.next = text;
             return Ok(Some(AnswerPart::Thought(delta.thought)));
         }
-        Ok(text.map(AnswerPart::Text))
+        Ok(text.map(AnswerPart::Text).or(has_call.then_some(AnswerPart::CallToken)))
     }
 
     /// The stream ended without its last event. With the reason why the answer ended it is whole
@@ -267,7 +268,9 @@ const TOP_P_MIN: f64 = 1e-6;
 
 /// What a server may refuse to be told and still answer: words of its refusal, and what to leave out
 /// then.
-const DISPENSABLE: [(&str, &[&str]); 7] = [
+const DISPENSABLE: [(&str, &[&str]); 8] = [
+    // A server that refuses fields it does not know.
+    ("cache_salt", &["cache_salt"]),
     // A model that chooses it by itself.
     ("temperature", &["temperature"]),
     // A model that does not think.
@@ -427,6 +430,17 @@ pub(super) struct How {
 }
 
 impl How {
+    /// Gives up what the server refused for this reason. Returns whether anything changed.
+    pub(super) fn relax(&mut self, reason: &str) -> bool {
+        let (before, mut words) = (*self, reason.split(|c: char| !c.is_alphanumeric()));
+        if self.streams && self.asks_for_usage && reason.contains("stream_options") {
+            self.asks_for_usage = false;
+        } else if words.any(|word| ["stream", "streaming", "streamed"].contains(&word)) {
+            self.streams = false;
+        }
+        *self != before
+    }
+
     /// Says so in the request.
     pub(super) fn write(self, body: &mut Map<String, Value>) {
         body.insert("stream".to_owned(), self.streams.into());

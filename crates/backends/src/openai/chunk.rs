@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use crate::upstream::{clip, reported};
+use crate::upstream::{reported, server_error};
 
 /// The data of the event after the last one.
 const DONE: &str = "[DONE]";
@@ -242,7 +242,7 @@ pub fn read_event(event: &SseEvent) -> Result<Chunk, ServerError> {
     if event.name == "error" {
         let object = serde_json::from_str::<Value>(data).ok();
         let reason = object.as_ref().and_then(reported).unwrap_or_else(|| data.to_owned());
-        return Err(ServerError::Refused(clip(&reason)));
+        return Err(server_error(&reason));
     }
     read_answer(data.as_bytes()).map(Chunk::Delta)
 }
@@ -258,7 +258,7 @@ pub fn read_answer(json: &[u8]) -> Result<ChunkDelta, ServerError> {
         None => {
             let object: Value = serde_json::from_slice(json).map_err(unreadable)?;
             if let Some(reason) = reported(&object) {
-                return Err(ServerError::Refused(clip(&reason)));
+                return Err(server_error(&reason));
             }
             if object.get("choices").is_none() && object.get("usage").is_none() {
                 let reason = "no part of an answer: it has neither choices nor usage";

@@ -9,27 +9,27 @@ use crate::inference::FinishReason;
 use crate::inference::logprobs::TokenLogprobs;
 use crate::inference::tools::ToolCall;
 
-/// Why the server gave no answer.
+/// Failure of a model server or an engine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ServerError {
     /// No connection, or it broke before the answer began.
     #[error("cannot be reached: {0}")]
     Unreachable(String),
-    /// It turns work away for now: status 429, 502, 503 or 504.
+    /// Temporary refusal: status 429, 502, 503 or 504.
     #[error("turns work away with status {status}")]
     TurnedAway {
         /// The status.
         status: u16,
-        /// How long it asks to be left alone, if it says so in seconds.
+        /// The `Retry-After` header, if it is in seconds.
         retry_after: Option<Duration>,
     },
-    /// It does not have the model.
+    /// The model is not on this server.
     #[error("has no model {0}")]
     UnknownModel(String),
-    /// It was silent for too long before its answer began.
+    /// Timeout before the first token.
     #[error("was silent for {} s", .0.as_secs())]
     Silent(Duration),
-    /// It fell silent for too long in the middle of its answer.
+    /// Timeout between two tokens.
     #[error("fell silent for {} s", .0.as_secs())]
     Stalled(Duration),
     /// The prompt has more tokens than the model reads.
@@ -40,21 +40,24 @@ pub enum ServerError {
         /// Tokens of the context.
         context: usize,
     },
-    /// It says that the request is at fault.
+    /// The request was stopped because the KV cache is full. It can be resumed.
+    #[error("has no room left in its KV cache")]
+    Preempted,
+    /// The server blames the request.
     #[error("answered: {reason}")]
     Rejected {
         /// The status, of 4xx.
         status: u16,
-        /// What it said.
+        /// The error message.
         reason: String,
     },
-    /// It refused or failed, and said why.
+    /// A server error, with its message.
     #[error("answered: {0}")]
     Refused(String),
-    /// Its answer broke off in the middle: the connection ended, and maybe the server with it.
+    /// The connection ended in the middle of the answer.
     #[error("broke off in the middle of its answer: {0}")]
     BrokenOff(String),
-    /// Its answer cannot be read.
+    /// A malformed response.
     #[error("sent what cannot be read: {0}")]
     Unreadable(String),
 }
@@ -64,10 +67,12 @@ pub enum ServerError {
 pub enum AnswerPart {
     /// The tokens of the prompt, before anything else and as often as the server counts them.
     Prompt(usize),
-    /// What the model thinks before it answers, not empty.
+    /// Reasoning, not empty.
     Thought(String),
     /// Text, not empty.
     Text(String),
+    /// A token of a tool call was generated. The call itself comes with the end.
+    CallToken,
     /// The end.
     End(AnswerEnd),
 }
@@ -81,11 +86,11 @@ pub struct AnswerEnd {
     pub cached_tokens: Option<usize>,
     /// Tokens generated, if reported.
     pub completion_tokens: Option<usize>,
-    /// Why it ended.
+    /// Reason for the end of generation.
     pub finish_reason: FinishReason,
     /// The tools that the model calls. An id may be empty.
     pub calls: Vec<ToolCall>,
-    /// How likely the tokens of the text were, if that was asked for.
+    /// Log probabilities of the text, if requested.
     pub logprobs: Vec<TokenLogprobs>,
     /// The stop string that ended it, if one did and that is reported.
     pub stop_sequence: Option<String>,

@@ -208,6 +208,8 @@ impl RecordedAnswer {
             tier: None,
             model: None,
             is_from_peer: false,
+            cache_salt: None,
+            is_streamed: false,
             backend: None,
         };
         let history = request.history_digest().ok().flatten().map(|digest| digest.to_hex());

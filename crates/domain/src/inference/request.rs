@@ -371,6 +371,8 @@ impl RawRequest {
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(model).transpose()?,
             is_from_peer: false,
+            cache_salt: None,
+            is_streamed: false,
             backend: None,
             system,
             history: self.history,

@@ -1,0 +1,360 @@
+//! Admission and preemption for an engine whose slots share one KV cache.
+//!
+//! llama.cpp neither queues nor preempts when its unified cache fills: it fails every running request. So a sequence
+//! is admitted when its prompt and some headroom fit, and when growing sequences are about to fill the cache the
+//! youngest is preempted and later recomputed, as in vLLM (Kwon et al., SOSP 2023, section 4.5).
+//!
+//! The scheduler also assigns slots, so that a slot's prompt cache is reused only by the account that filled it.
+
+use std::collections::VecDeque;
+
+/// Preempted requests whose size is remembered for their return.
+const PREEMPTED_MAX: usize = 64;
+
+/// A request for cache space. Sizes are in tokens.
+#[derive(Clone, Debug)]
+pub struct SequenceRequest {
+    /// Arrival time in any unit; earlier requests have priority. A preempted request returns with the same value.
+    pub arrival: i128,
+    /// Prompt caches are shared only between equal salts.
+    pub cache_salt: Option<String>,
+    /// Token ids of the prompt, as far as they are known. Used to find a cached prefix.
+    pub token_ids: Vec<u32>,
+    /// Length of the prompt.
+    pub prompt_tokens: usize,
+    /// Limit of the completion.
+    pub max_tokens: usize,
+    /// Whether the answer can be interrupted and resumed.
+    pub is_preemptible: bool,
+}
+
+/// Handle of a sequence in a [`KvScheduler`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SequenceId(u64);
+
+/// The slot in which an admitted sequence runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlotAssignment {
+    /// Index of the slot, from 0.
+    pub slot: usize,
+    /// Whether the slot's prompt cache belongs to the request's salt. Otherwise it must be discarded.
+    pub may_reuse_cache: bool,
+}
+
+#[derive(Debug)]
+struct Sequence {
+    id: SequenceId,
+    request: SequenceRequest,
+    /// Tokens set aside at admission.
+    reserved: usize,
+    generated: usize,
+    /// `None` while it waits.
+    assignment: Option<SlotAssignment>,
+    /// Preempted or cancelled, and not yet dropped by the engine.
+    is_stopping: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Slot {
+    /// Salt and prompt of the cached content; `None` if its origin is not certain.
+    cached: Option<(Option<String>, Vec<u32>)>,
+    last_used: u64,
+}
+
+/// The KV cache and the slots of one engine.
+#[derive(Debug)]
+pub struct KvScheduler {
+    capacity: usize,
+    slots: Vec<Slot>,
+    /// By arrival. Bounded by the requests that the backend accepts at once.
+    sequences: Vec<Sequence>,
+    /// Arrival and size of preempted requests.
+    preempted: VecDeque<(i128, usize)>,
+    clock: u64,
+}
+
+impl KvScheduler {
+    /// An empty cache of `capacity` tokens, shared by `slots` slots.
+    pub fn new(capacity: usize, slots: usize) -> Self {
+        let slots = vec![Slot::default(); slots.max(1)];
+        Self { capacity, slots, sequences: Vec::new(), preempted: VecDeque::new(), clock: 0 }
+    }
+
+    /// Size of the cache, in tokens.
+    pub fn capacity(&self) -> usize {
+        self.capacity
+    }
+
+    /// Queues a request. [`release`](Self::release) must follow.
+    pub fn enqueue(&mut self, request: SequenceRequest) -> SequenceId {
+        self.clock += 1;
+        let id = SequenceId(self.clock);
+        // A request that starts over would otherwise be admitted into the same gap and preempted again.
+        let earlier = self.preempted.iter().filter(|(arrival, _)| *arrival == request.arrival);
+        let size = earlier.map(|(_, size)| *size).fold(request.prompt_tokens, usize::max);
+        // Clients ask for 32,000 tokens or for no limit, and get a few hundred. Reserving all would serialize them.
+        let reserved = size + (self.capacity / 16).max(64);
+        let at = self.sequences.partition_point(|it| it.request.arrival <= request.arrival);
+        let sequence =
+            Sequence { id, request, reserved, generated: 0, assignment: None, is_stopping: false };
+        self.sequences.insert(at, sequence);
+        self.admit();
+        id
+    }
+
+    /// The slot of a sequence; `None` while it waits.
+    pub fn assignment(&self, id: SequenceId) -> Option<SlotAssignment> {
+        self.sequences.iter().find(|it| it.id == id)?.assignment
+    }
+
+    /// Whether a sequence has to stop.
+    pub fn is_stopping(&self, id: SequenceId) -> bool {
+        self.sequences.iter().any(|it| it.id == id && it.is_stopping)
+    }
+
+    /// Replaces the prompt length by the engine's count. Returns whether a sequence was preempted.
+    pub fn set_prompt_tokens(&mut self, id: SequenceId, tokens: usize) -> bool {
+        self.update(id, |sequence| sequence.request.prompt_tokens = tokens);
+        self.preempt()
+    }
+
+    /// Counts one generated token. Returns whether a sequence was preempted.
+    pub fn add_token(&mut self, id: SequenceId) -> bool {
+        self.update(id, |sequence| sequence.generated += 1);
+        self.preempt()
+    }
+
+    /// Marks a sequence as cancelled. Its tokens stay in the cache until the engine notices.
+    pub fn cancel(&mut self, id: SequenceId) {
+        self.update(id, |sequence| sequence.is_stopping = true);
+    }
+
+    /// Marks a sequence as preempted, and remembers its size for its return.
+    pub fn mark_preempted(&mut self, id: SequenceId) {
+        let Some(sequence) = self.sequences.iter().find(|it| it.id == id) else { return };
+        let entry = (sequence.request.arrival, self.claim(sequence));
+        if self.preempted.len() == PREEMPTED_MAX {
+            self.preempted.pop_front();
+        }
+        self.preempted.push_back(entry);
+        self.cancel(id);
+    }
+
+    /// Frees the slot and the tokens of a sequence that the engine no longer runs.
+    pub fn release(&mut self, id: SequenceId) {
+        let Some(at) = self.sequences.iter().position(|it| it.id == id) else { return };
+        let Sequence { request, generated, assignment, .. } = self.sequences.remove(at);
+        if let Some(SlotAssignment { slot, may_reuse_cache }) = assignment {
+            self.clock += 1;
+            // A request that was cancelled before it ran leaves the previous account's prompt in the slot.
+            let is_certain = may_reuse_cache || generated > 0;
+            let cached = is_certain.then_some((request.cache_salt, request.token_ids));
+            self.slots[slot] = Slot { cached, last_used: self.clock };
+        }
+        self.admit();
+    }
+
+    fn update(&mut self, id: SequenceId, change: impl FnOnce(&mut Sequence)) {
+        if let Some(sequence) = self.sequences.iter_mut().find(|it| it.id == id) {
+            change(sequence);
+        }
+    }
+
+    /// The most tokens that a sequence can ever hold.
+    fn limit(&self, sequence: &Sequence) -> usize {
+        let SequenceRequest { prompt_tokens, max_tokens, .. } = sequence.request;
+        prompt_tokens.saturating_add(max_tokens).min(self.capacity)
+    }
+
+    /// Tokens that it holds, and those that it adds before a preemption takes effect.
+    fn usage(&self, sequence: &Sequence) -> usize {
+        let margin = (self.capacity / 64).clamp(24, 256);
+        (sequence.request.prompt_tokens + sequence.generated + margin).min(self.limit(sequence))
+    }
+
+    /// Tokens that are not offered to newcomers.
+    fn claim(&self, sequence: &Sequence) -> usize {
+        self.usage(sequence).max(sequence.reserved.min(self.limit(sequence)))
+    }
+
+    fn running(&self) -> impl DoubleEndedIterator<Item = &Sequence> {
+        self.sequences.iter().filter(|it| it.assignment.is_some() && !it.is_stopping)
+    }
+
+    /// Whether `sequence` fits beside `others`. Those that cannot be preempted must fit at their full length.
+    fn fits<'s>(&self, sequence: &'s Sequence, others: impl Iterator<Item = &'s Sequence>) -> bool {
+        let (mut claimed, mut pinned) = (0, 0);
+        for it in others.chain([sequence]) {
+            claimed += self.claim(it);
+            pinned += if it.request.is_preemptible { 0 } else { self.limit(it) };
+        }
+        claimed.max(pinned) <= self.capacity
+    }
+
+    fn admit(&mut self) {
+        // The space is not free yet, and a caller that cancelled and asks again wants its slot back.
+        if self.sequences.iter().any(|it| it.is_stopping && it.assignment.is_some()) {
+            return;
+        }
+        let mut blocked: Option<usize> = None;
+        for at in 0..self.sequences.len() {
+            let sequence = &self.sequences[at];
+            if sequence.assignment.is_some() || sequence.is_stopping {
+                continue;
+            }
+            // Backfilling: overtake only if the blocked request still fits once its elders are done.
+            let delays = |blocked: usize| {
+                let younger = self.sequences[blocked..].iter().filter(|it| it.assignment.is_some());
+                !self.fits(&self.sequences[blocked], younger.chain([sequence]))
+            };
+            if !self.fits(sequence, self.running()) || blocked.is_some_and(delays) {
+                blocked.get_or_insert(at);
+                continue;
+            }
+            self.sequences[at].assignment = self.choose_slot(&sequence.request);
+        }
+    }
+
+    /// The idle slot with the longest cached prefix, or else the least recently used one.
+    fn choose_slot(&self, request: &SequenceRequest) -> Option<SlotAssignment> {
+        let is_idle =
+            |slot: &usize| self.running().all(|it| it.assignment.is_none_or(|it| it.slot != *slot));
+        let prefix = |slot: usize| {
+            let (_, cached) =
+                self.slots[slot].cached.as_ref().filter(|(salt, _)| *salt == request.cache_salt)?;
+            Some(cached.iter().zip(&request.token_ids).take_while(|(a, b)| a == b).count())
+        };
+        // llama.cpp's threshold: the few tokens of a chat template are no reason to overwrite a conversation.
+        let useful = |slot| prefix(slot).filter(|tokens| tokens * 10 > request.token_ids.len());
+        let idle = (0..self.slots.len()).filter(is_idle);
+        let slot = idle
+            .min_by_key(|slot| (std::cmp::Reverse(useful(*slot)), self.slots[*slot].last_used))?;
+        Some(SlotAssignment { slot, may_reuse_cache: prefix(slot).is_some() })
+    }
+
+    fn preempt(&mut self) -> bool {
+        let mut has_preempted = false;
+        while self.running().map(|it| self.usage(it)).sum::<usize>() > self.capacity {
+            let youngest = self.running().rfind(|it| it.request.is_preemptible).map(|it| it.id);
+            let Some(youngest) = youngest else { break };
+            self.mark_preempted(youngest);
+            has_preempted = true;
+        }
+        has_preempted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn request(arrival: i128, prompt_tokens: usize, max_tokens: usize) -> SequenceRequest {
+        let token_ids = vec![7; prompt_tokens];
+        SequenceRequest {
+            arrival,
+            cache_salt: None,
+            token_ids,
+            prompt_tokens,
+            max_tokens,
+            is_preemptible: true,
+        }
+    }
+
+    #[test]
+    fn two_large_prompts_take_turns_and_a_small_one_runs_beside_them() {
+        let mut cache = KvScheduler::new(512, 4);
+        let ids = [(273, 60), (273, 60), (3, 8)].into_iter().zip(0..);
+        let ids: Vec<_> =
+            ids.map(|((prompt, max), at)| cache.enqueue(request(at, prompt, max))).collect();
+        let admitted = |cache: &KvScheduler| {
+            ids.iter().map(|id| cache.assignment(*id).is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(admitted(&cache), [true, false, true]);
+        cache.release(ids[0]);
+        assert_eq!(admitted(&cache), [false, true, true]);
+    }
+
+    #[test]
+    fn small_requests_do_not_starve_a_large_one() {
+        let mut cache = KvScheduler::new(512, 4);
+        let first = cache.enqueue(request(0, 100, 10));
+        let large = cache.enqueue(request(1, 450, 10));
+        let small = cache.enqueue(request(2, 100, 10));
+        assert_eq!(cache.assignment(small), None);
+        cache.release(first);
+        assert!(cache.assignment(large).is_some());
+    }
+
+    #[test]
+    fn requests_without_a_limit_run_together_until_the_youngest_is_preempted() {
+        let mut cache = KvScheduler::new(512, 4);
+        let [old, young] = [0, 1].map(|at| cache.enqueue(request(at, 100, usize::MAX)));
+        assert!(cache.assignment(young).is_some());
+        while !cache.add_token(old) && !cache.add_token(young) {}
+        assert_eq!([old, young].map(|id| cache.is_stopping(id)), [false, true]);
+        cache.release(young);
+        let again = cache.enqueue(request(1, 100, usize::MAX));
+        assert_eq!(cache.assignment(again), None, "it would only be preempted again");
+        cache.release(old);
+        assert!(cache.assignment(again).is_some());
+    }
+
+    #[test]
+    fn a_prompt_cache_is_reused_only_under_its_salt() {
+        let mut cache = KvScheduler::new(512, 2);
+        let mut run = |salt: &str, generates: bool| {
+            let id = cache
+                .enqueue(SequenceRequest { cache_salt: Some(salt.into()), ..request(0, 50, 5) });
+            let SlotAssignment { slot, may_reuse_cache } = cache.assignment(id).unwrap();
+            if generates {
+                cache.add_token(id);
+            }
+            cache.release(id);
+            (slot, may_reuse_cache)
+        };
+        assert_eq!(
+            [run("a", true), run("b", true), run("a", true)],
+            [(0, false), (1, false), (0, true)]
+        );
+        // Cancelled before the engine replaced b's prompt.
+        assert_eq!(run("c", false), (1, false));
+        assert!(!run("c", true).1);
+    }
+
+    proptest! {
+    #[test]
+    fn every_request_finishes_and_the_cache_never_overflows(
+    shapes in proptest::collection::vec((1..500_usize, 1..600_usize, any::<bool>()), 1..8),
+    ) {
+    let mut cache = KvScheduler::new(512, 4);
+    let mut open = Vec::new();
+    for ((prompt, max, is_preemptible), at) in shapes.into_iter().zip(0..) {
+    let request = SequenceRequest { is_preemptible, ..request(at, prompt, max) };
+    open.push((cache.enqueue(request.clone()), request, 0));
+    }
+    for _ in 0..20_000 {
+    open.retain_mut(|(id, request, generated)| {
+    if cache.is_stopping(*id) {
+    assert!(request.is_preemptible);
+    cache.release(*id);
+    (*id, *generated) = (cache.enqueue(request.clone()), 0);
+    } else if cache.assignment(*id).is_some() {
+    *generated += 1;
+    cache.add_token(*id);
+    }
+    let is_done = *generated == request.max_tokens.min(512 - request.prompt_tokens);
+    if is_done {
+    cache.release(*id);
+    }
+    !is_done
+    });
+    let held = open.iter().filter(|(id, ..)| cache.assignment(*id).is_some());
+    let held: usize = held.map(|(_, request, generated)| request.prompt_tokens + generated).sum();
+    prop_assert!(held <= 512, "{held}");
+    }
+    prop_assert!(open.is_empty());
+    }
+    }
+}
