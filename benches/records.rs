@@ -142,7 +142,8 @@ fn shares() {
         let took = microseconds(|| {
             for turn in 0..1000 {
                 let RouteStep::Try(at) =
-                    route::plan(Some(Tier::Local), None, complexity, &offers, turn).unwrap()[0]
+                    route::plan(Some(Tier::Local), None, complexity, &offers, turn, false).unwrap()
+                        [0]
                 else {
                     continue;
                 };

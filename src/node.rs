@@ -218,7 +218,8 @@ async fn assemble<T>(
 
     let (membership, books) = (Membership::default(), Arc::downgrade(&store));
     let charge = move |debit| drop(books.upgrade().map(|store| store.charge(debit)));
-    let accounts = Accounts::new(store.budgets(clock::now_ms())?, metrics.ledger(), charge);
+    let budgets = store.budgets(clock::now_ms())?.limiting_members(config.gossip.member_terms());
+    let accounts = Accounts::new(budgets, metrics.ledger(), charge);
     let ledger_actor = ledger::LedgerActor {
         accounts: accounts.clone(),
         store: Arc::clone(&store),
@@ -236,20 +237,22 @@ async fn assemble<T>(
         plan.worker(backend::edge::NAME, parallel, move || edge_backend.clone());
 
     let (kind, addr) = (backend::edge::NAME, edge.clone().into());
-    let mut backends = vec![Backend { kind, tier: Tier::Edge, parallel, addr }];
+    let mut backends = vec![Backend { kind, tier: Tier::Edge, parallel, is_shared: true, addr }];
     let mut inference_children = vec![edge_child];
     for server in servers {
+        let server = server.remembering_in(&store)?;
+        let is_shared = server.is_shared() && server.tier() != Tier::Pool;
         let (kind, tier, parallel) = (server.kind(), server.tier(), server.parallel());
         let name = server.name().to_owned();
         let (child, addr) = plan.worker(&name, parallel, move || server.clone());
-        backends.push(Backend { kind, tier, parallel, addr: addr.into() });
+        backends.push(Backend { kind, tier, parallel, is_shared, addr: addr.into() });
         inference_children.push(child);
     }
 
     let (places, reports, answers) = PeerPlace::all();
     for place in places.clone() {
         let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(place));
-        backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, addr });
+        backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, is_shared: false, addr });
     }
 
     // Made once: what it knows of its backends outlives each incarnation.

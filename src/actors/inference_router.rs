@@ -8,6 +8,7 @@ mod listing;
 mod meaning;
 mod output;
 mod peer;
+mod plan;
 mod pool;
 mod proof;
 
@@ -17,7 +18,6 @@ use std::time::{Duration, Instant};
 use bizra_domain::gossip::roster::transport_key;
 use bizra_domain::inference::affinity::ConversationKey;
 use bizra_domain::inference::conversation::Form;
-use bizra_domain::inference::route::{Offer, RouteStep, Stock};
 use bizra_domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
@@ -32,6 +32,7 @@ use bizra_proof::envelope::{EnvelopeId, SealError};
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
 use tokio::sync::mpsc;
+use tracing::warn;
 
 use crate::actor::{Actor, Failure, MessageContext};
 use crate::actors::inference_router::attempt::Attempts;
@@ -70,6 +71,8 @@ pub struct Backend {
     pub tier: Tier,
     /// Requests that it works on at once; further ones wait in the router.
     pub parallel: usize,
+    /// Whether members may use it.
+    pub is_shared: bool,
     /// How to ask it.
     pub addr: BackendAddr,
 }
@@ -122,10 +125,18 @@ impl BackendAddr {
         key.map_or_else(|| place.name().to_owned(), |key| member_account(key.node_id()))
     }
 
-    async fn models(&self, deadline: Deadline) -> Result<Vec<ModelInfo>, CallError> {
+    /// Whether it is no member, or one of those that `ids` names.
+    fn is_among(&self, ids: &[String]) -> bool {
+        let Self::Peer(place) = self else { return true };
+        let Some(link) = place.link() else { return false };
+        let node_id = link.public_key.node_id().to_hex();
+        ids.iter().any(|id| id == "*" || *id == link.peer_id || id.eq_ignore_ascii_case(&node_id))
+    }
+
+    async fn models(&self, deadline: Deadline) -> Result<Option<Vec<ModelInfo>>, CallError> {
         match self {
             Self::Actor(addr) => addr.models(deadline).await,
-            Self::Peer(place) => Ok(peer::models(place)),
+            Self::Peer(place) => Ok(Some(peer::models(place))),
         }
     }
 
@@ -135,10 +146,13 @@ impl BackendAddr {
         request: Box<InferenceRequest>,
         pieces: Option<mpsc::Sender<AnswerPiece>>,
         until: Deadline,
+        member_silence: Duration,
     ) -> Result<Result<Generated, BackendError>, CallError> {
         match self {
             Self::Actor(addr) => addr.generate(deadline, request, pieces, until).await,
-            Self::Peer(place) => Ok(peer::generate(place, &request, pieces, until).await),
+            Self::Peer(place) => {
+                Ok(peer::generate(place, &request, pieces, until, member_silence).await)
+            }
         }
     }
 }
@@ -151,6 +165,12 @@ fn is_node_id(name: &str) -> bool {
 /// How prompts are shared out between backends.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RoutingRules {
+    /// Whether prompts may go to the pool without asking for it.
+    pub overflow: bool,
+    /// Peer ids or node ids of the members that may answer; `*` is all.
+    pub members: Vec<String>,
+    /// Time after which a member that shows no progress is given up.
+    pub member_silence: Duration,
     /// Requests that wait for one backend.
     pub waiting_max: usize,
     /// When a backend is left alone.
@@ -174,6 +194,9 @@ impl RoutingRules {
     pub fn from_config(config: &bizra_config::InferenceConfig) -> Self {
         let (breaker, retry) = (&config.breaker, &config.retry);
         Self {
+            overflow: config.pool.overflow,
+            members: config.pool.members.clone(),
+            member_silence: Duration::from_millis(config.pool.first_token_ms),
             waiting_max: config.queue.waiting_max,
             breaker: breaker::BreakerRules {
                 failed_percent: breaker.failed_percent,
@@ -278,7 +301,9 @@ impl Actor for InferenceRouterActor {
             } => {
                 let deadline = context.deadline();
                 context.spawn(async move {
-                    let events_of = router.events_of(&request_id);
+                    let (events_of, accounts) =
+                        (router.events_of(&request_id), router.accounts.clone());
+                    let id = request_id.clone();
                     let work = router.generate(
                         request_id,
                         client,
@@ -291,7 +316,11 @@ impl Actor for InferenceRouterActor {
                     if let Some(outcome) = unless_abandoned(&mut reply, work).await {
                         let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
                         events_of.end(&outcome);
-                        reply.send(outcome.map(Box::new));
+                        reply.send(
+                            outcome
+                                .map(Box::new)
+                                .map_err(|error| redact(error, &id, client, &accounts)),
+                        );
                     }
                 });
             }
@@ -301,6 +330,11 @@ impl Actor for InferenceRouterActor {
                     let models = router.listing.ask(deadline).await;
                     reply.send(models.into_iter().flatten().collect());
                 });
+            }
+            InferenceMsg::Ready { reply } => {
+                // Earlier, so that a backend which does not list its models is reported and not waited for.
+                let deadline = context.deadline().earlier_by(context.deadline().remaining() / 4);
+                context.spawn(async move { reply.send(router.ready(deadline).await) });
             }
             InferenceMsg::Backends { reply } => reply.send(self.pool.infos()),
             InferenceMsg::Recommend { prompt, max_tokens, is_latency_sensitive, reply } => {
@@ -399,25 +433,20 @@ impl InferenceRouterActor {
         let discard = if progress.is_some() { DISCARD } else { "" };
 
         let conversation = ConversationKey::of(&request);
-        let Plan { steps, way_out } = self.plan(&mut request, conversation, step()).await?;
+        let plan =
+            self.plan(&mut request, hold.client, conversation, self.pool.begin(), step()).await?;
         let until = deadline.earlier_by(match self.gates.constitution().document().meaning {
             // Another model may have to read all of the answer.
             Some(_) => deadline.remaining() / 4,
             None => (deadline.remaining() / 10).min(RESERVE_MAX),
         });
         let mut attempts = Attempts::new(&self.pool, &request, hold, progress, until, deadline);
-        let (tier, mut generated) = match attempts.run(&steps).await {
+        let (tier, mut generated) = match attempts.run(&plan.steps).await {
             Err(InferenceError::Unable { field, reason }) => {
-                let reason = self.able(&request, reason, step()).await;
+                let reason = self.able(&request, reason, hold.client, step()).await;
                 return Err(InferenceError::Unable { field, reason });
             }
-            Err(InferenceError::Unavailable(reason)) => {
-                return Err(InferenceError::Unavailable(way_out.unwrap_or(reason)));
-            }
-            Err(InferenceError::PoolUnavailable(reason)) => {
-                return Err(InferenceError::PoolUnavailable(way_out.unwrap_or(reason)));
-            }
-            generated => generated?,
+            generated => generated.map_err(|error| plan.explain(error))?,
         };
         let bill = Box::new(attempts.bill(&generated));
         bill.clone().owe();
@@ -475,7 +504,13 @@ impl InferenceRouterActor {
     }
 
     /// Why no model could serve a request, and which could if there are any.
-    async fn able(&self, request: &InferenceRequest, reason: String, deadline: Deadline) -> String {
+    async fn able(
+        &self,
+        request: &InferenceRequest,
+        reason: String,
+        client: ClientAddr,
+        deadline: Deadline,
+    ) -> String {
         // A demanded call takes more than a model that was taught to make one.
         let is_taught = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
         let (has_images, is_decision) = (request.has_images(), request.form == Form::Decision);
@@ -487,6 +522,7 @@ impl InferenceRouterActor {
             (!is_taught || it.calls_tools)
                 && (!has_images || it.reads_images)
                 && (!is_decision || it.decides)
+                && self.accounts.allows(client, it)
         });
         let able: Vec<_> = able.map(|it| it.name).collect();
         if able.is_empty() {
@@ -540,141 +576,6 @@ impl InferenceRouterActor {
             receipt: Box::new(refusal.to_json()),
         })
     }
-
-    /// What to try. A model that the request names then has the name by which it is listed.
-    async fn plan(
-        &self,
-        request: &mut InferenceRequest,
-        conversation: ConversationKey,
-        deadline: Deadline,
-    ) -> Result<Plan, InferenceError> {
-        let models = match &mut request.model {
-            Some(model) => {
-                let models = match self.listing.known(model) {
-                    Some(models) => models,
-                    None => self.listing.ask(deadline).await,
-                };
-                if let Some(found) = route::find_model(models.iter().flatten(), model) {
-                    model.clone_from(&found.name);
-                }
-                names(models)
-            }
-            None => vec![Vec::new(); self.pool.backends().len()],
-        };
-        let stocks = match &request.model {
-            Some(_) => vec![Stock::Models; models.len()],
-            None => self.listing.stocks(deadline).await,
-        };
-        let away = self.away();
-        let is_alone = away.is_empty() && !request.is_from_peer;
-        let is_barred = |tier: Tier, stock: Stock| {
-            stock == Stock::Demo && !route::may_ask_demo(request.tier, tier, &stocks, is_alone)
-        };
-        let has_models = stocks.contains(&Stock::Models);
-        let model = request.model.as_deref();
-        // A first question goes to whoever is free, however often it was asked.
-        let conversation = Some(conversation).filter(|_| !request.history.is_empty());
-        let (standings, turn) = self.pool.begin(model, conversation);
-        let backends = self.pool.backends().iter().zip(standings);
-        let offers = backends.zip(models.into_iter().zip(&stocks)).enumerate();
-        let is_open = |backend: &Backend| {
-            let goes_on = request.is_from_peer && backend.tier == Tier::Pool;
-            let is_wanted = request.backend.as_ref().is_none_or(|it| backend.addr.is_called(it));
-            is_wanted && !backend.addr.is_vacant() && !goes_on
-        };
-        let offer = |(index, ((backend, standing), (models, stock))): (_, (_, (_, &Stock)))| {
-            let backend: &Backend = backend;
-            let tier = backend.tier;
-            let is_last_resort = has_models && *stock == Stock::Nothing;
-            let is_open = is_open(backend) && !is_barred(tier, *stock);
-            is_open.then_some((index, Offer { tier, models, standing, is_last_resort }))
-        };
-        let (places, offers): (Vec<usize>, Vec<_>) = offers.filter_map(offer).unzip();
-        let tier = self.tier_of(request)?;
-        let steps = route::plan(tier, model, request.complexity, &offers, turn);
-        let steps = steps.map_err(|missing| InferenceError::UnknownModel {
-            model: model.unwrap_or_default().to_owned(),
-            tier: request.tier,
-            available: missing.available,
-        })?;
-        let placed = |step| match step {
-            RouteStep::Try(offer) => RouteStep::Try(places[offer]),
-            absent @ RouteStep::Absent(_) => absent,
-        };
-        // What else there is says itself why it does not answer.
-        let has_other = has_models || stocks.contains(&Stock::Unavailable);
-        let has_barred =
-            || stocks.iter().zip(self.pool.backends()).any(|(it, b)| is_barred(b.tier, *it));
-        let way_out = (!has_other && has_barred()).then(|| no_model(&away));
-        Ok(Plan { steps: steps.into_iter().map(placed).collect(), way_out })
-    }
-
-    /// The tier that a request asks for, by itself or by naming a backend.
-    fn tier_of(&self, request: &InferenceRequest) -> Result<Option<Tier>, InferenceError> {
-        let Some(name) = &request.backend else { return Ok(request.tier) };
-        let unable = |reason: String| Err(InferenceError::Unable { field: "backend", reason });
-        match self.pool.backends().iter().find(|it| it.addr.is_called(name)) {
-            None if is_node_id(name) => Err(InferenceError::Unavailable(format!(
-                "the member {name} cannot be asked now; see bizra peers"
-            ))),
-            None => unable(
-                "there is no such backend; name one of this node, or a member by its node id"
-                    .to_owned(),
-            ),
-            Some(it) if request.tier.is_some_and(|tier| tier != it.tier) => {
-                unable(format!("{name} serves the tier {}; leave out tier or backend", it.tier))
-            }
-            Some(it) => Ok(Some(it.tier)),
-        }
-    }
-
-    /// The members that may have models and cannot be asked now.
-    fn away(&self) -> Arc<Vec<String>> {
-        let place = |backend: &Backend| match &backend.addr {
-            BackendAddr::Peer(place) => Some(place.away()),
-            BackendAddr::Actor(_) => None,
-        };
-        self.pool.backends().iter().find_map(place).unwrap_or_default()
-    }
-
-    /// Tiers that would serve a request now, lowest first.
-    async fn available(&self, deadline: Deadline) -> Vec<Tier> {
-        let models = self.listing.ask(deadline).await;
-        let works = models.iter().enumerate().filter(|(index, _)| self.pool.would_pass(*index));
-        let models = works.flat_map(|(_, models)| models).filter(|model| model.is_available);
-        let models: Vec<_> = models.collect();
-        let has_other = models.iter().any(|model| !model.is_demo);
-        let models = models.iter().filter(|model| !(model.is_demo && has_other));
-        let mut tiers: Vec<_> = models.map(|model| model.tier).collect();
-        tiers.sort_unstable();
-        tiers.dedup();
-        tiers
-    }
-}
-
-/// What to try for a request.
-#[derive(Debug)]
-struct Plan {
-    steps: Vec<RouteStep>,
-    /// What to do if nobody answers because nothing but the demo is left, which was not asked.
-    way_out: Option<String>,
-}
-
-/// The way out where there is nothing but the demo. `away` names the machines that may have more.
-fn no_model(away: &[String]) -> String {
-    let reason = match away {
-        [] => "there is no model for this but the demo, which knows nothing".to_owned(),
-        names => format!(
-            "{} cannot be reached (bizra doctor --network says why), and there is no model here but the demo",
-            names.join(", ")
-        ),
-    };
-    format!("{reason}. To get one: bizra models pull qwen2.5-0.5b-instruct")
-}
-
-fn names(lists: Vec<Vec<ModelInfo>>) -> Vec<Vec<String>> {
-    let names = |list: Vec<ModelInfo>| list.into_iter().map(|model| model.name).collect();
-    lists.into_iter().map(names).collect()
 }
 
 /// What to do when the gates refuse something.
@@ -682,6 +583,23 @@ const ASK_AGAIN: &str = "Ask in another way, or change what the constitution all
 
 /// What to do before that if the text of an answer was sent as it came.
 const DISCARD: &str = " Discard the text that came before: it is not signed.";
+
+/// Hides the node's addresses and paths from key holders and members, and logs them for the owner.
+fn redact(
+    error: InferenceError,
+    request_id: &str,
+    client: ClientAddr,
+    accounts: &Accounts,
+) -> InferenceError {
+    if !client.is_guest() {
+        return error;
+    }
+    let redacted = error.clone().redacted(accounts.models_of(client).as_deref());
+    if redacted != error {
+        warn!(actor = NAME, request_id, %error, "request failed");
+    }
+    redacted
+}
 
 /// What the caller is told when an actor of this node gave no answer.
 fn unanswered(error: CallError) -> InferenceError {

@@ -229,8 +229,11 @@ impl IntoResponse for ApiError {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
         let is_lasting = [StatusCode::GATEWAY_TIMEOUT, StatusCode::INSUFFICIENT_STORAGE];
+        let is_hopeless =
+            self.0.status == StatusCode::SERVICE_UNAVAILABLE && self.0.retry_after_s.is_none();
         // Clients do not wait longer than a minute, but ask again at once.
         if self.0.retry_after_s > Some(61)
+            || is_hopeless
             || is_lasting.contains(&self.0.status)
             || self.0.code == FORMAT_NOT_KEPT
         {
@@ -371,6 +374,18 @@ impl From<InferenceError> for ApiError {
             // The text says what the operator must do, so it is told although it is a 5xx.
             InferenceError::Unavailable(reason) => {
                 Self::unavailable("INFERENCE_UNAVAILABLE", reason.clone()).with_log_reason(reason)
+            }
+            InferenceError::OutOfService { reason, retry_after } => {
+                let error = Self::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "INFERENCE_UNAVAILABLE",
+                    reason.clone(),
+                )
+                .with_log_reason(reason);
+                match retry_after {
+                    Some(wait) => error.not_before(wait),
+                    None => error,
+                }
             }
             InferenceError::PoolUnavailable(reason) => {
                 Self::unavailable("POOL_UNAVAILABLE", reason.clone()).with_log_reason(reason)

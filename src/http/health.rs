@@ -7,7 +7,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use bizra_domain::inference::route::find_model;
-use bizra_domain::inference::{ModelInfo, Tier};
 use bizra_gates::constitution::document::Enforcement;
 use bizra_proof::json::JsonText;
 use serde::Serialize;
@@ -23,7 +22,7 @@ use crate::http::openapi::forms::ActorStateName;
 use crate::http::openapi::shapes::Signal;
 use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
 use crate::http::shared::Shared;
-use crate::messages::addr::Deadline;
+use crate::messages::addr::{CallError, Deadline};
 use crate::messages::supervisor::{ActorInfo, ActorState};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -172,49 +171,48 @@ impl HealthSnapshot {
             });
             (refusal, remark) = (store.refusal, store.remark.map(str::to_owned));
         }
-        let refusal = lost.or(refusal);
+        let refusal = lost.or(refusal).or(inference.remark.clone().filter(|_| !is_inference_ready));
         let reason = refusal.clone().or(remark).or(inference.remark);
         Self { condition, reason, refusal, actors: JsonText::of(&actors), is_inference_ready }
     }
 }
 
-/// What would become of a prompt that names no model.
+/// The fate of a prompt that names no model.
 #[derive(Debug)]
 pub(super) struct InferenceHealth {
     /// Whether it would be answered now.
     pub(super) is_ready: bool,
-    /// What is wrong with the model of the meaning gate.
+    /// The reason if not, or a problem with the model of an advisory meaning gate.
     remark: Option<String>,
 }
 
 impl InferenceHealth {
     pub(super) async fn of(app: &App, deadline: Deadline) -> Self {
-        let (models, constitution) = tokio::join!(
-            app.handles.inference.models(deadline),
-            app.handles.gate_chain.constitution(deadline)
-        );
-        let Ok(models) = models else { return Self { is_ready: false, remark: None } };
-        let terms = constitution.as_ref().ok().and_then(|it| it.document().meaning.as_ref());
-        let available = || models.iter().filter(|model| model.is_available);
-        let unjudged = terms.filter(|terms| find_model(available(), &terms.model).is_none());
-        Self {
-            is_ready: would_answer(&models)
-                && unjudged.is_none_or(|terms| terms.enforcement != Enforcement::Strict),
-            remark: unjudged.map(|terms| {
-                format!(
-                    "{}, the model of the constitution's meaning gate, is not available; see bizra models",
-                    terms.model
-                )
-            }),
+        let inference = &app.handles.inference;
+        let (ready, constitution) =
+            tokio::join!(inference.ready(deadline), app.handles.gate_chain.constitution(deadline));
+        match ready {
+            // A router with a full mailbox is at work. Taking the node out of service would add to the others' load.
+            Ok(Ok(())) | Err(CallError::Busy { .. }) => {}
+            Ok(Err(reason)) => return Self { is_ready: false, remark: Some(reason) },
+            Err(error) => return Self { is_ready: false, remark: Some(error.to_string()) },
         }
+        if let Some(terms) =
+            constitution.as_ref().ok().and_then(|it| it.document().meaning.as_ref())
+            && let Ok(models) = inference.models(deadline).await
+            && find_model(models.iter().filter(|model| model.is_available), &terms.model).is_none()
+        {
+            let remark = format!(
+                "{}, the model of the constitution's meaning gate, is not available; see bizra models",
+                terms.model
+            );
+            return Self {
+                is_ready: terms.enforcement != Enforcement::Strict,
+                remark: Some(remark),
+            };
+        }
+        Self { is_ready: true, remark: None }
     }
-}
-
-/// Of the node's own models the first answers; of the others any one does.
-fn would_answer(models: &[ModelInfo]) -> bool {
-    let own = models.iter().find(|model| model.tier == Tier::Edge);
-    let others = models.iter().filter(|model| model.tier != Tier::Edge);
-    own.into_iter().chain(others).any(|model| model.is_available)
 }
 
 /// Tells how the node is, where programs made for other model servers look.
@@ -267,8 +265,8 @@ pub(super) async fn live() -> Json<serde_json::Value> {
 
 /// Tells whether to send work here.
 ///
-/// 503 while the node is on its way down, cannot serve, or cannot seal what it would answer: its disk is
-/// nearly full, or takes no writes.
+/// 503 while the node is on its way down, has no backend that would answer a prompt, or cannot seal what it would
+/// answer: its disk is nearly full, or takes no writes.
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = Signal)))]
 pub(super) async fn ready(
     State(app): State<App>,
@@ -307,37 +305,6 @@ mod tests {
             callers: BTreeMap::new(),
             processes: Vec::new(),
             pid: None,
-        }
-    }
-
-    #[test]
-    fn a_node_is_ready_when_what_answers_by_default_is_there() {
-        let model = |tier, is_available| ModelInfo {
-            calls_tools: false,
-            reads_images: false,
-            decides: false,
-            name: String::new(),
-            aliases: Vec::new(),
-            tier,
-            backend: String::new(),
-            parameters: None,
-            quantization: None,
-            context_length: None,
-            is_available,
-            is_loaded: false,
-            is_demo: false,
-            last_seen_ms: 0,
-            note: None,
-        };
-        use Tier::{Edge, Local};
-        for (models, expected) in [
-            (vec![], false),
-            (vec![model(Edge, true)], true),
-            // The demo, or another one that is only asked by its name.
-            (vec![model(Edge, false), model(Edge, true)], false),
-            (vec![model(Edge, false), model(Local, false), model(Local, true)], true),
-        ] {
-            assert_eq!(would_answer(&models), expected, "{models:?}");
         }
     }
 

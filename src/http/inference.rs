@@ -367,6 +367,10 @@ pub(super) async fn models(
 ) -> Result<Json<SeenModels>, ApiError> {
     let mut models = app.handles.inference.models(deadline).await?;
     models.retain(|model| app.handles.accounts.allows(client, model));
+    if client.is_guest() {
+        // The note of a model that does not work has a path or an address.
+        models.iter_mut().filter(|it| !it.is_available).for_each(|it| it.note = None);
+    }
     Ok(Json(SeenModels { models: models.into_iter().map(SeenModel::from).collect() }))
 }
 

@@ -77,7 +77,7 @@ impl Accounts {
         let now_ms = clock::now_ms();
         let (tokens_today, tokens_reserved) = self.budgets().spending(&key.account(), now_ms);
         KeyStatus {
-            expired: key.is_expired(now_ms),
+            expired: key.terms.is_expired(now_ms),
             name: key.name,
             terms: key.terms,
             tokens_today,
@@ -87,7 +87,12 @@ impl Accounts {
 
     /// The models that a client may name; `None` is all.
     pub fn models_of(&self, client: ClientAddr) -> Option<Vec<String>> {
-        self.budgets().key_of(client)?.models()
+        self.budgets().key_of(client)?.terms.allowed_models()
+    }
+
+    /// The members that may answer a client; `None` is all.
+    pub fn members_of(&self, client: ClientAddr) -> Option<Vec<String>> {
+        self.budgets().key_of(client)?.terms.allowed_members.clone()
     }
 
     /// Whether a client may use this model, under any of its names.

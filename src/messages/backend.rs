@@ -25,7 +25,7 @@ requests! {
             model: String,
             model_digest: String,
         } -> Result<Option<AnswerFit>, BackendError>;
-        /// The models that were seen.
-        models => Models {} -> Vec<ModelInfo>;
+        /// The models that were seen; `None` if it should have some and has never listed them.
+models => Models {} -> Option<Vec<ModelInfo>>;
     }
 }

@@ -68,6 +68,8 @@ pub struct BackendInfo {
     pub kind: &'static str,
     /// Where its models run.
     pub tier: Tier,
+    /// Whether members may use it.
+    pub is_shared: bool,
     /// The worst of its breakers: `closed`, `half_open` or `open`.
     pub breaker: &'static str,
     /// Requests that it works on at most.
@@ -111,7 +113,9 @@ requests! {
         } -> Result<Box<Answer>, InferenceError>, once if progress.is_some();
         /// Every model that was really seen, edge first.
         models => Models {} -> Vec<ModelInfo>;
-        /// How each backend does, in the order in which they are configured.
+        /// Whether a prompt that names no model would reach a working backend; if not, why.
+ready => Ready {} -> Result<(), String>;
+/// How each backend does, in the order in which they are configured.
         backends => Backends {} -> Vec<BackendInfo>;
         /// Says which tier a prompt should go to, without generating. `max_tokens` is the most wanted;
         /// `is_latency_sensitive` says that a quick answer is worth more than a good one.

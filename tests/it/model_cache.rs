@@ -95,7 +95,7 @@ async fn ask(addr: &Addr<BackendMsg>, model: Option<&str>) -> Result<Generated, 
 }
 
 async fn models(addr: &Addr<BackendMsg>) -> Vec<ModelInfo> {
-    addr.models(Deadline::after(60 * SECOND)).await.unwrap()
+    addr.models(Deadline::after(60 * SECOND)).await.unwrap().unwrap()
 }
 
 /// The names of those in memory, sorted.
@@ -140,7 +140,7 @@ async fn every_file_is_listed_with_what_its_header_says_and_loaded_when_it_is_na
     let available = ["beta", DEMO_NAME, "alpha", "b"].map(str::to_owned).to_vec();
     let unknown = BackendError::UnknownModel { model: "gamma".into(), available };
     assert_eq!(ask(&addr, Some("gamma")).await, Err(unknown));
-    let Err(BackendError::Unavailable(reason)) = ask(&addr, Some(&broken)).await else {
+    let Err(BackendError::Unusable(reason)) = ask(&addr, Some(&broken)).await else {
         panic!("it is broken")
     };
     assert!(reason.contains("broken.gguf"), "{reason}");
@@ -289,7 +289,7 @@ async fn one_that_can_never_fit_is_refused_with_the_numbers() {
     folder.put("b.gguf", "b");
     let listed = models(&addr).await;
     assert!(listed.iter().all(|model| !model.is_available), "also who was not asked: {listed:?}");
-    let Err(BackendError::Unavailable(reason)) = ask(&addr, None).await else {
+    let Err(BackendError::Unusable(reason)) = ask(&addr, None).await else {
         panic!("it does not fit")
     };
     for part in [weights().to_string(), (weights() - 1).to_string(), "memory_bytes".to_owned()] {

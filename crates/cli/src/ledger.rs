@@ -66,6 +66,9 @@ pub(super) struct TermsArgs {
     /// Its weight where requests wait, 1 to 10 [default: 1]
     #[arg(long, value_name = "N", value_parser = number)]
     priority: Option<Value>,
+    /// The members that may answer its prompts, by name or node id, with commas between; or all, or none [default: all]
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    allowed_members: Option<Vec<String>>,
 }
 
 const NONE: &str = "none";
@@ -113,6 +116,15 @@ impl TermsArgs {
                 )?;
             }
         }
+        let allowed_members = match self.allowed_members.as_deref() {
+            None => None,
+            Some([word]) if word == "all" => Some(Value::Null),
+            Some([word]) if word == NONE => Some(json!([])),
+            Some(nodes) => {
+                let peers = &client.get(&["federation", "peers"]).await?["peers"];
+                Some(nodes.iter().map(|node| peer_id(node, peers)).collect::<Result<_, _>>()?)
+            }
+        };
         let named = object([
             ("models", self.models.map(|all| all.into_iter().filter(|it| it != NONE).collect())),
             ("tokens_per_day", self.tokens_per_day),
@@ -120,6 +132,7 @@ impl TermsArgs {
             ("expires", self.expires),
             ("fallback_model", self.fallback_model.map(|it| (it != NONE).then_some(it).into())),
             ("priority", self.priority),
+            ("allowed_members", allowed_members),
         ]);
         if let (Some(terms), Value::Object(named)) = (terms.as_object_mut(), named) {
             terms.extend(named);
@@ -147,10 +160,7 @@ pub(super) async fn keys(
             let mut terms = terms.over(json!({}), client, say).await?;
             if let Some(member) = member {
                 let peers = &client.get(&["federation", "peers"]).await?["peers"];
-                let id = find_among(&member, peers)?;
-                let peer =
-                    peers.as_array().into_iter().flatten().find(|peer| peer["node_id"] == id);
-                terms["member"] = peer.map(|peer| peer["peer_id"].clone()).into();
+                terms["member"] = peer_id(&member, peers)?;
             }
             let made = client.post(&["keys", &name], &terms).await?;
             if made["secret"].is_null() || say.is_json {
@@ -190,6 +200,13 @@ pub(super) async fn keys(
             say.answer(&client.delete(&["keys", &name]).await?, |_| format!("{name} is revoked.\n"))
         }
     }
+}
+
+/// The peer id of the member of this name or node id.
+fn peer_id(node: &str, peers: &Value) -> Result<Value, CliError> {
+    let id = find_among(node, peers)?;
+    let peer = peers.as_array().into_iter().flatten().find(|peer| peer["node_id"] == id);
+    Ok(peer.map(|peer| peer["peer_id"].clone()).into())
 }
 
 fn show_keys(keys: &Value) -> String {

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bizra_domain::inference::request::RequestLimits;
+use bizra_domain::ledger::KeyTerms;
 use bizra_proof::envelope::LogRetention;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -37,7 +38,7 @@ pub use load::{ConfigError, Flags, ValueSource, ValueSources};
 pub use models::{ModelsConfig, PYTHON_INDEX, Secret};
 pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
-pub use routing::{BreakerConfig, QueueConfig, RetryConfig};
+pub use routing::{BreakerConfig, PoolConfig, QueueConfig, RetryConfig};
 pub use servers::{API_KEY_BYTES_MAX, ApiKey, ModelServerConfig, ServerTier};
 pub use telemetry::{Ratio, TelemetryConfig};
 pub use ws::WsConfig;
@@ -310,6 +311,8 @@ pub struct InferenceConfig {
     pub max_tokens_default: usize,
     /// Most tokens of an answer; whoever asks for more gets as many.
     pub max_tokens_max: usize,
+    /// When prompts leave this machine.
+    pub pool: PoolConfig,
     /// Requests that wait for a backend.
     pub queue: QueueConfig,
     /// When a backend is left alone.
@@ -344,6 +347,7 @@ impl Default for InferenceConfig {
             prompt_chars_max: 262_144,
             max_tokens_default: 512,
             max_tokens_max: 32_768,
+            pool: PoolConfig::default(),
             queue: QueueConfig::default(),
             breaker: BreakerConfig::default(),
             retry: RetryConfig::default(),
@@ -411,7 +415,7 @@ pub enum Engine {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OllamaConfig {
-    /// Where the server is: `http://host:port`, without a trailing slash.
+    /// Where the server is: `http://host:port`, without a trailing slash. Empty if there is none.
     pub url: String,
     /// Time between looks whether it is there and what it offers.
     pub probe_seconds: u64,
@@ -483,12 +487,27 @@ pub struct GossipConfig {
     pub advertise: Vec<std::net::SocketAddr>,
     /// Prompts of other members that the node answers at once; 0 is none.
     pub parallel: usize,
+    /// Tokens a day for each member that has no key of its own; 0 is no limit.
+    pub member_tokens_per_day: u64,
+    /// Requests a minute for each such member; 0 is no limit.
+    pub member_requests_per_minute: u32,
     /// Whether it announces itself in the local network, so that members find it at a new address.
     pub mdns: bool,
     /// The most time that checks of other members' answers take, in percent; 0 is none.
     pub check_percent: u32,
     /// The least time between two checkpoints of the log that a founded federation is asked to witness.
     pub witness_seconds: u64,
+}
+
+impl GossipConfig {
+    /// The limits of members that have no key of their own.
+    pub fn member_terms(&self) -> KeyTerms {
+        KeyTerms {
+            tokens_per_day: Some(self.member_tokens_per_day).filter(|it| *it > 0),
+            requests_per_minute: Some(self.member_requests_per_minute).filter(|it| *it > 0),
+            ..KeyTerms::default()
+        }
+    }
 }
 
 impl Default for GossipConfig {
@@ -498,6 +517,8 @@ impl Default for GossipConfig {
             port: 7946,
             advertise: Vec::new(),
             parallel: 2,
+            member_tokens_per_day: 5_000_000,
+            member_requests_per_minute: 60,
             mdns: true,
             check_percent: 5,
             witness_seconds: 60,

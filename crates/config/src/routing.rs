@@ -1,6 +1,25 @@
-//! How prompts are shared out between backends: `[inference.queue]`, `breaker`, `retry`.
+//! How prompts are shared out between backends: `[inference.pool]`, `queue`, `breaker`, `retry`.
 
 use serde::{Deserialize, Serialize};
+
+/// `[inference.pool]`: when prompts leave this machine, and for whom.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PoolConfig {
+    /// Whether a prompt that does not ask for the pool may go there when it is hard, or when local backends are full or
+    /// down.
+    pub overflow: bool,
+    /// Peer ids or node ids of the members that may answer prompts; `*` is every member.
+    pub members: Vec<String>,
+    /// Time after which a member that shows no progress is given up, before the first token or later.
+    pub first_token_ms: u64,
+}
+
+impl Default for PoolConfig {
+    fn default() -> Self {
+        Self { overflow: false, members: vec!["*".to_owned()], first_token_ms: 60_000 }
+    }
+}
 
 /// `[inference.queue]`: requests that wait for a backend with as much to do as it may.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

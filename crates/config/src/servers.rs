@@ -36,6 +36,9 @@ pub struct ModelServerConfig {
     pub proxy: Option<String>,
     /// Where its models count as running.
     pub tier: ServerTier,
+    /// Whether members may use its models; `None` is yes unless it has an API key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub share: Option<bool>,
     /// The model for requests that name none; `None` (written as an empty string) is the first one
     /// it offers.
     #[serde(with = "empty_is_none")]
@@ -54,6 +57,13 @@ pub struct ModelServerConfig {
     pub between_tokens_ms: u64,
 }
 
+impl ModelServerConfig {
+    /// Whether members may use its models. A key usually stands for money.
+    pub fn is_shared(&self) -> bool {
+        self.share.unwrap_or(self.api_key.is_none() && self.api_key_file.is_none())
+    }
+}
+
 impl Default for ModelServerConfig {
     fn default() -> Self {
         Self {
@@ -64,6 +74,7 @@ impl Default for ModelServerConfig {
             ca_file: None,
             proxy: None,
             tier: ServerTier::Local,
+            share: None,
             model: None,
             parallel: 16,
             probe_seconds: 30,

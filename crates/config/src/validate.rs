@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
+use bizra_domain::gossip::roster::is_member_id;
 use ipnet::IpNet;
 
 use super::{Config, ModelServerConfig};
@@ -202,6 +203,11 @@ fn inference(config: &Config) -> Result<(), Bad> {
     within("inference.edge.parallel", inference.edge.parallel, 0..=256)?;
     within("inference.edge.threads", inference.edge.threads, 0..=1024)?;
     pace("inference.ollama", &inference.ollama.first())?;
+    within("inference.pool.first_token_ms", inference.pool.first_token_ms, 100..=86_400_000)?;
+    if let Some(id) = inference.pool.members.iter().find(|it| *it != "*" && !is_member_id(it)) {
+        let reason = format!("{id:?} is no whole node id or peer id; bizra peers lists them");
+        return Err(bad("inference.pool.members", reason));
+    }
     within("inference.queue.waiting_max", inference.queue.waiting_max, 0..=65_536)?;
     let breaker = &inference.breaker;
     within("inference.breaker.failed_percent", breaker.failed_percent, 1..=100)?;
@@ -217,7 +223,7 @@ fn inference(config: &Config) -> Result<(), Bad> {
     within("inference.retry.pause_ms_max", retry.pause_ms_max, retry.pause_ms..=MS_MAX)?;
     within("inference.retry.budget_percent", retry.budget_percent, 0..=100)?;
     within("inference.retry.budget_reserve", retry.budget_reserve, 0..=1000)?;
-    if !is_plain_http(&inference.ollama.url) {
+    if !inference.ollama.url.is_empty() && !is_plain_http(&inference.ollama.url) {
         let reason = format!("{:?} is not of the form http://host:port", inference.ollama.url);
         return Err(bad("inference.ollama.url", reason));
     }

@@ -20,6 +20,13 @@ pub enum ClientAddr {
     Agent([u8; 24]),
 }
 
+impl ClientAddr {
+    /// Whether it is a key holder or a member, who must not learn the node's addresses and file paths.
+    pub fn is_guest(self) -> bool {
+        matches!(self, Self::Key(_) | Self::Member(_))
+    }
+}
+
 impl From<IpAddr> for ClientAddr {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {

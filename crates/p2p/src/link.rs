@@ -40,8 +40,8 @@ pub struct PeerLink {
 /// An answer that was not what its proof says, or was proven by nobody.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BadAnswer {
-    /// Who gave it.
-    pub public_key: PublicKey,
+    /// Peer id of the member that gave it.
+    pub peer_id: String,
     /// What is wrong with it.
     pub reason: String,
 }

@@ -25,10 +25,13 @@ pub enum RowTable {
     Ledger,
     /// What the hunter has found, and what is silenced.
     Findings,
+    /// The models that each model server listed last.
+    Servers,
 }
 
 impl RowTable {
-    const BACKED_UP: &[Self] = &[Self::Blocks, Self::Keys, Self::Ledger, Self::Findings];
+    const BACKED_UP: &[Self] =
+        &[Self::Blocks, Self::Keys, Self::Ledger, Self::Findings, Self::Servers];
 
     pub(super) fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
         TableDefinition::new(match self {
@@ -39,6 +42,7 @@ impl RowTable {
             Self::Keys => "keys",
             Self::Ledger => "ledger",
             Self::Findings => "findings",
+            Self::Servers => "servers",
         })
     }
 }

@@ -404,7 +404,7 @@ impl Actor for EdgeBackend {
                 let backend = self.clone();
                 context.spawn(async move {
                     let listed = backend.cache.list().await.into_iter();
-                    reply.send(listed.map(|(seen, at)| backend.info(seen, at)).collect());
+                    reply.send(Some(listed.map(|(seen, at)| backend.info(seen, at)).collect()));
                 });
             }
             BackendMsg::Check { request, answer, model, model_digest, mut reply } => {

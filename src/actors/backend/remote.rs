@@ -14,6 +14,8 @@ use bizra_domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
 };
 use bizra_os::clock;
+use bizra_store::{RowBatch, RowTable, Store, StoreError};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
@@ -38,6 +40,10 @@ pub struct RemoteSettings {
     pub probe_pause: Duration,
     /// The section of the configuration that says where it is.
     pub section: String,
+    /// Whether the owner named it, as opposed to an Ollama that is merely looked for.
+    pub is_configured: bool,
+    /// Whether members may use its models.
+    pub is_shared: bool,
 }
 
 /// What outlives a restart of the actor: what the server was last seen to offer, and the places of
@@ -50,6 +56,8 @@ pub struct RemoteBackend {
     seen: Arc<watch::Sender<ProbeResult>>,
     /// Asks for a probe at once.
     doubt: Arc<Notify>,
+    /// Keeps the names of its models across restarts of the node.
+    store: Option<Arc<Store>>,
 }
 
 /// The outcome of the last probe.
@@ -69,7 +77,16 @@ enum ServerSight {
     Present,
     Absent {
         reason: String,
+        /// Whether something listens there and is too slow.
+        is_slow: bool,
     },
+}
+
+/// The models that a server listed last, as the store keeps them.
+#[derive(Debug, Serialize, Deserialize)]
+struct KnownModels {
+    url: String,
+    names: Vec<String>,
 }
 
 impl RemoteBackend {
@@ -81,6 +98,7 @@ impl RemoteBackend {
             settings: Arc::new(settings),
             seen: Arc::new(watch::Sender::new(ProbeResult::default())),
             doubt: Arc::default(),
+            store: None,
         }
     }
 
@@ -98,6 +116,8 @@ impl RemoteBackend {
         let server = configured.client()?;
         let Configured { name, section, config, .. } = configured;
         let settings = RemoteSettings {
+            is_configured: !config.name.is_empty() || config.model.is_some(),
+            is_shared: config.is_shared(),
             name,
             tier: match config.tier {
                 bizra_config::ServerTier::Local => Tier::Local,
@@ -109,6 +129,44 @@ impl RemoteBackend {
             section,
         };
         Ok(Self::new(server, settings))
+    }
+
+    /// The same backend, which remembers its models in `store`. A server that is down when the node starts must not
+    /// look like a node without models, whose prompts go to members.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub fn remembering_in(self, store: &Arc<Store>) -> Result<Self, StoreError> {
+        let known = store.row::<KnownModels>(RowTable::Servers, self.name())?;
+        let names =
+            known.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
+        let models =
+            names.map(|name| Description { name, can_chat: true, ..Description::default() });
+        self.seen.send_modify(|seen| seen.models = models.collect());
+        Ok(Self { store: Some(Arc::clone(store)), ..self })
+    }
+
+    async fn remember(&self, before: &[Description], now: &[Description]) {
+        let names = |models: &[Description]| -> Vec<String> {
+            models.iter().filter(|it| it.can_chat).map(|it| it.name.clone()).collect()
+        };
+        let Some(store) = self.store.as_ref().filter(|_| names(before) != names(now)) else {
+            return;
+        };
+        let mut batch = RowBatch::default();
+        batch.put(
+            RowTable::Servers,
+            self.name(),
+            &KnownModels { url: self.server.url().to_owned(), names: names(now) },
+        );
+        if let Err(error) = store.write_rows(batch).await {
+            warn!(actor = self.name(), %error, "the list of models was not stored");
+        }
+    }
+
+    /// Whether members may use its models.
+    pub fn is_shared(&self) -> bool {
+        self.settings.is_shared
     }
 
     /// Its actor's name in the tree.
@@ -164,6 +222,7 @@ impl RemoteBackend {
                     let (url, models) = (self.server.url(), models.len());
                     info!(actor = self.name(), url, models, "model server found");
                 }
+                self.remember(&before.models, &models).await;
                 ProbeResult {
                     models: models.into(),
                     at_ms: clock::shown_ms(),
@@ -174,7 +233,13 @@ impl RemoteBackend {
                 if before.sight == ServerSight::Present {
                     warn!(actor = self.name(), %error, "model server lost");
                 }
-                ProbeResult { sight: ServerSight::Absent { reason: error.to_string() }, ..before }
+                ProbeResult {
+                    sight: ServerSight::Absent {
+                        reason: error.to_string(),
+                        is_slow: matches!(error, ServerError::Silent(_)),
+                    },
+                    ..before
+                }
             }
         };
         self.seen.send_replace(seen);
@@ -194,7 +259,9 @@ impl RemoteBackend {
         request: &InferenceRequest,
         seen: &'s ProbeResult,
     ) -> Result<&'s Description, BackendError> {
-        if let ServerSight::Absent { reason } = &seen.sight {
+        if let ServerSight::Absent { reason, .. } = &seen.sight {
+            // So that a client which retries finds the server as soon as it is back.
+            self.doubt.notify_one();
             return Err(BackendError::Unavailable(self.absence(reason)));
         }
         let by_name = |name: &str| {
@@ -272,7 +339,8 @@ impl RemoteBackend {
     }
 
     fn unable(&self, field: &'static str, model: &Description, reason: &str) -> BackendError {
-        let reason = format!("{} of {} {reason}", model.name, self.title());
+        // Without the address, since key holders read this too.
+        let reason = format!("{} of {} {reason}", model.name, self.server.kind().title());
         BackendError::Unable { field, reason }
     }
 
@@ -282,8 +350,12 @@ impl RemoteBackend {
 
     fn absence(&self, reason: &str) -> String {
         let section = &self.settings.section;
-        let or = if self.name() == ServerKind::Ollama.as_str() { "OLLAMA_HOST or " } else { "" };
-        let fix = format!("start it, or say where it is by {or}{section}.url");
+        let fix = match self.name() == ServerKind::Ollama.as_str() {
+            true => format!(
+                "start it, or say where it is by OLLAMA_HOST or {section}.url (empty if it is gone)"
+            ),
+            false => format!("start it, or say where it is by {section}.url"),
+        };
         format!("{} {reason}; {fix}", self.title())
     }
 
@@ -393,7 +465,13 @@ impl RemoteBackend {
         }
     }
 
-    fn infos(&self, seen: &ProbeResult) -> Vec<ModelInfo> {
+    fn infos(&self, seen: &ProbeResult) -> Option<Vec<ModelInfo>> {
+        if let ServerSight::Absent { is_slow, .. } = seen.sight
+            && seen.models.is_empty()
+            && (is_slow || self.settings.is_configured)
+        {
+            return None;
+        }
         let info = |model: &Description| ModelInfo {
             is_demo: false,
             name: model.name.clone(),
@@ -410,7 +488,7 @@ impl RemoteBackend {
             decides: model.decides,
             last_seen_ms: seen.at_ms,
             note: match &seen.sight {
-                ServerSight::Absent { reason } => Some(format!("the server {reason}")),
+                ServerSight::Absent { reason, .. } => Some(format!("the server {reason}")),
                 _ if model.decides => {
                     Some("a decision model: it answers typed questions".to_owned())
                 }
@@ -418,7 +496,7 @@ impl RemoteBackend {
                 _ => None,
             },
         };
-        seen.models.iter().map(info).collect()
+        Some(seen.models.iter().map(info).collect())
     }
 }
 

@@ -11,11 +11,11 @@ use bizra_os::clock;
 use bizra_p2p::link::ProvenAnswer;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::PublicKey;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::actors::gossip::NAME;
+use crate::actors::gossip::exchange::reputation_keys;
 use crate::actors::gossip::members::{Federation, OWN_WAIT, node_id, unavailable};
 use crate::messages::addr::Deadline;
 use crate::messages::event::FederationEvent;
@@ -157,8 +157,9 @@ impl Federation {
         let roster = self.roster().await;
         let member = roster.members().find(|member| node_id(&member.card) == wanted.to_hex());
         let card = &member.ok_or_else(unknown)?.card;
-        let key = PublicKey::admit_hex(&card.public_key).map_err(unavailable)?;
-        self.actor.store.forgive(*key.as_bytes()).await.map_err(unavailable)?;
+        for key in reputation_keys(card) {
+            self.actor.store.forgive(key).await.map_err(unavailable)?;
+        }
         self.change(|kept| Ok(kept.checks.remove(&card.peer_id))).await?;
         if let Some(sight) = self.sights().get_mut(&card.peer_id) {
             (sight.distrust, sight.trust, sight.bad_answers) = (None, Some(1.0), 0);

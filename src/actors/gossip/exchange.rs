@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bizra_domain::gossip::roster::{Member, MemberCard, Roster, RosterChange};
+use bizra_domain::gossip::roster::{Member, MemberCard, Roster, RosterChange, transport_key};
 use bizra_domain::gossip::wire::{Answer, MEMBERSHIP, PeerState, Question, SharedModel, WORK};
 use bizra_domain::gossip::{FederationError, PeerTrouble};
-use bizra_domain::inference::Tier;
 use bizra_gates::constitution::document::Penalty;
 use bizra_gates::score::Score;
+use bizra_gates::trust::{Reputation, SenderKey};
 use bizra_os::clock;
 use bizra_p2p::link::{BadAnswer, PeerLink};
 use bizra_p2p::{FrameStream, P2pError, P2pNetwork, detour};
@@ -126,7 +126,7 @@ impl Federation {
         let place = place.filter(|_| flood.is_news).map(|place| &self.actor.places[place]);
         if let Some((place, link)) = place.and_then(|place| Some((place, place.link()?))) {
             let reason = "it floods this node with messages".to_owned();
-            place.report(BadAnswer { public_key: link.public_key, reason });
+            place.report(BadAnswer { peer_id: link.peer_id.clone(), reason });
         }
         None
     }
@@ -186,15 +186,19 @@ impl Federation {
         detours
     }
 
-    /// What others may use: the models of this machine and its servers, without the demo.
+    /// What others may use: the models of this machine and its shared servers, without the demo.
     async fn list_shared(&self, deadline: Deadline) {
         if self.actor.config.parallel == 0 {
             return;
         }
-        if let Ok(models) = self.actor.inference.models(deadline).await {
-            let is_shared = |tier, is_real: bool| tier != Tier::Pool && is_real;
-            let own = models.into_iter();
-            let own = own.filter(|it| is_shared(it.tier, it.is_available && !it.is_demo));
+        let inference = &self.actor.inference;
+        if let (Ok(models), Ok(backends)) =
+            tokio::join!(inference.models(deadline), inference.backends(deadline))
+        {
+            let is_shared = |name: &str| backends.iter().any(|it| it.name == name && it.is_shared);
+            let own = models
+                .into_iter()
+                .filter(|it| it.is_available && !it.is_demo && is_shared(&it.backend));
             let own = own.map(SharedModel::from).collect();
             *self.shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = own;
         }
@@ -266,10 +270,16 @@ impl Federation {
         // It may have been removed meanwhile, or have a new card.
         let Some(Member { card, .. }) = roster.member(&card.peer_id) else { return };
         let Ok(public_key) = PublicKey::admit_hex(&card.public_key) else { return };
-        let sender = *public_key.as_bytes();
-        let standing = self.actor.store.run_blocking(move |store| store.standing(&sender)).await;
         let terms = self.actor.gates.constitution().document().trust;
-        let now_ms = clock::now_ms();
+        let (now_ms, keys) = (clock::now_ms(), reputation_keys(card));
+        let standing = self.actor.store.run_blocking(move |store| {
+            let all = keys.iter().map(|key| store.standing(key)).collect::<Result<Vec<_>, _>>()?;
+            let worst = all.into_iter().min_by_key(|it| {
+                (it.refusal(now_ms, &terms).is_none(), it.trust_at(now_ms, &terms))
+            });
+            Ok(worst.unwrap_or(Reputation::FULL))
+        });
+        let standing = standing.await;
         let (trust, distrust) = match standing {
             Ok(standing) => (
                 Some(standing.trust_at(now_ms, &terms).value()),
@@ -485,24 +495,30 @@ impl Federation {
 
     /// Lowers the standing of a member whose answer is not believed.
     async fn punish(self: Arc<Self>, bad: BadAnswer) {
-        let (node_id, reason) = (bad.public_key.node_id().to_hex(), bad.reason);
+        let (roster, BadAnswer { peer_id, reason }) = (self.roster().await, bad);
+        let (Some(member), Some(key)) = (roster.member(&peer_id), transport_key(&peer_id)) else {
+            return;
+        };
+        let node_id = node_id(&member.card);
         warn!(actor = NAME, node_id, reason, "a member loses trust");
         self.refused.fetch_add(1, Ordering::Relaxed);
         let amount = Score::try_from(BAD_ANSWER_COST).unwrap_or(Score::ONE);
         let penalties = vec![Penalty::Trust { amount }];
-        let (sender, terms) =
-            (*bad.public_key.as_bytes(), self.actor.gates.constitution().document().trust);
+        let (sender, terms) = (*key.as_bytes(), self.actor.gates.constitution().document().trust);
         let punished = self.actor.store.punish(sender, penalties, terms, clock::now_ms()).await;
         if let Err(error) = punished {
             warn!(actor = NAME, %error, "a penalty was not written");
         }
-        let key = bad.public_key.to_hex();
-        let roster = self.roster().await;
-        if let Some(member) = roster.members().find(|member| member.card.public_key == key)
-            && let Some(sight) = self.sights().get_mut(&member.card.peer_id)
-        {
+        if let Some(sight) = self.sights().get_mut(&peer_id) {
             sight.bad_answers += 1;
         }
         self.tell(FederationEvent::BadAnswer { node_id, reason });
     }
+}
+
+/// The keys under which a member's reputation is kept. Bad answers count against the transport key, which a member
+/// cannot change without a new invitation; envelopes that the gates refused count against the identity.
+pub(super) fn reputation_keys(card: &MemberCard) -> Vec<SenderKey> {
+    let keys = [transport_key(&card.peer_id), PublicKey::admit_hex(&card.public_key).ok()];
+    keys.iter().flatten().map(|key| *key.as_bytes()).collect()
 }

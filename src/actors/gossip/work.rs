@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bizra_domain::gossip::roster::transport_key;
 use bizra_domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
@@ -24,6 +24,9 @@ use crate::messages::inference_router::Progress;
 
 /// Pieces of text that wait for a slow network. Then the model waits.
 const PIECES_MAX: usize = 32;
+
+/// Least time between two signs of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When to ask again a node that is busy.
 const BUSY_WAIT_MS: u64 = 1000;
@@ -87,17 +90,18 @@ impl Federation {
             Some(id),
         );
         tokio::pin!(generated);
+        let mut sent = Instant::now();
         let answer = loop {
             tokio::select! {
                 biased;
-                Some(progress) = pieces.recv() => hand_on(progress, frames).await?,
+                Some(progress) = pieces.recv() => hand_on(progress, frames, &mut sent).await?,
                 answer = &mut generated => break answer,
                 // Nothing more is said by who still wants the answer.
                 _ = frames.receive::<IgnoredAny>() => return Err(left()),
             }
         };
         while let Ok(progress) = pieces.try_recv() {
-            hand_on(progress, frames).await?;
+            hand_on(progress, frames, &mut sent).await?;
         }
         let failed = |reason: String| WorkFailure::Failed { reason };
         let answer = answer.map_err(|error| failed(error.to_string()))??;
@@ -106,9 +110,18 @@ impl Federation {
     }
 }
 
-/// Sends text to the other node; what else happens is not for it.
-async fn hand_on(progress: Progress, frames: &mut FrameStream) -> Result<(), WorkFailure> {
-    let Progress::Piece(AnswerPiece::Text(text)) = progress else { return Ok(()) };
+/// Sends text to the other node. Other progress is sent as an empty text, unless something was `sent` just now.
+async fn hand_on(
+    progress: Progress,
+    frames: &mut FrameStream,
+    sent: &mut Instant,
+) -> Result<(), WorkFailure> {
+    let text = match progress {
+        Progress::Piece(AnswerPiece::Text(text)) => text,
+        Progress::Piece(_) if sent.elapsed() >= PROGRESS_INTERVAL => String::new(),
+        Progress::Piece(_) | Progress::Queued(_) => return Ok(()),
+    };
+    *sent = Instant::now();
     frames.send(&WorkPiece::Text(text)).await.map_err(|_| left())
 }
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use bizra_domain::inference::route::RouteStep;
 use bizra_domain::inference::{
-    AnswerPiece, Attempt, BackendError, Generated, InferenceError, InferenceRequest, Tier,
+    AnswerPiece, Attempt, BackendError, Blame, Generated, InferenceError, InferenceRequest, Tier,
     WaitStage, estimate,
 };
-use bizra_domain::ledger::{LOCAL, Usage};
+use bizra_domain::ledger::Usage;
 use bizra_os::clock;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -27,6 +27,9 @@ pub(super) const BUSY_WAIT: Duration = Duration::from_secs(1);
 
 /// Pieces of text between a backend and a slow caller. Then the backend waits.
 const PIECES_MAX: usize = 32;
+
+/// Limit for the canary request that decides whether a breaker opens.
+const CANARY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Attempts at one request.
 #[derive(Debug)]
@@ -50,6 +53,10 @@ pub(super) struct Attempts<'r> {
     queued: Duration,
     /// The shortest time that anybody who is busy asks to wait.
     wait: Option<Duration>,
+    /// The shortest time until an open breaker admits a request.
+    open_for: Option<Duration>,
+    /// Whether a model cannot be loaded.
+    has_unusable: bool,
     /// Who answered.
     answered: Option<usize>,
     /// Whether the caller has seen text. Then no other backend may begin anew.
@@ -86,6 +93,8 @@ impl<'r> Attempts<'r> {
             passing: Vec::new(),
             queued: Duration::ZERO,
             wait: None,
+            open_for: None,
+            has_unusable: false,
             answered: None,
             has_shown: false,
             has_missed_pool: false,
@@ -100,17 +109,12 @@ impl<'r> Attempts<'r> {
         self.answered
     }
 
-    /// What the answer costs. Another member's counts are believed up to what was reserved.
+    /// What the answer costs.
     pub(super) fn bill(&self, generated: &Generated) -> Bill {
-        let (mut input, mut output) = (generated.prompt_tokens, generated.completion_tokens);
-        if self.machine != LOCAL {
-            let reserved = &self.hold.reservation;
-            (input, output) = (input.min(reserved.input_max), output.min(reserved.output_max));
-        }
         let usage = Usage::of_request(
-            input,
+            generated.prompt_tokens,
             generated.cached_tokens.unwrap_or(0),
-            output,
+            generated.completion_tokens,
             generated.duration,
         );
         self.hold.bill(&self.machine, &generated.model, usage)
@@ -240,7 +244,13 @@ impl<'r> Attempts<'r> {
         let span = trace::attempt(backend.addr.name(), request);
         let answer = backend
             .addr
-            .generate(self.deadline, Box::new(request.clone()), sender, until)
+            .generate(
+                self.deadline,
+                Box::new(request.clone()),
+                sender,
+                until,
+                pool.rules().member_silence,
+            )
             .instrument(span.clone());
         self.machine = backend.addr.machine();
         let (mut model, mut input, mut output) =
@@ -277,8 +287,34 @@ impl<'r> Attempts<'r> {
         let word = outcome.as_ref().map_or_else(BackendError::word, |_| "ok");
         self.record(index, word, began.elapsed());
         trace::attempted(&span, word, outcome.as_ref().ok());
-        slot.end(outcome.as_ref());
+        let blame = match &outcome {
+            Ok(_) => Blame::Works,
+            // A member whose proof does not hold is at fault whatever it was asked.
+            Err(BackendError::PeerFailed(_)) => Blame::Fails,
+            Err(error) if error.blame() == Blame::Fails && slot.would_open() => {
+                Box::pin(self.canary(index)).await
+            }
+            Err(error) => error.blame(),
+        };
+        slot.end(outcome.as_ref(), blame);
         outcome
+    }
+
+    /// The health of a backend, by a request of the node's own. No status tells a broken server from a prompt that
+    /// breaks it, and one user's prompts must not open the breaker for everybody.
+    async fn canary(&self, index: usize) -> Blame {
+        let Ok(request) = InferenceRequest::canary(self.request.model.clone()) else {
+            return Blame::None;
+        };
+        let (addr, until) = (&self.pool.backends()[index].addr, self.until.at_most(CANARY_TIMEOUT));
+        let answer = addr
+            .generate(until, Box::new(request), None, until, self.pool.rules().member_silence)
+            .await;
+        match answer.unwrap_or_else(|error| Err(unanswered(error))) {
+            Ok(_) => Blame::Works,
+            Err(BackendError::Timeout { .. } | BackendError::Unavailable(_)) => Blame::Fails,
+            Err(error) => error.blame(),
+        }
     }
 
     /// A tier that was asked for and that nobody serves.
@@ -293,13 +329,18 @@ impl<'r> Attempts<'r> {
     fn refused(&mut self, index: usize, refusal: NotAdmitted, elapsed: Duration) {
         let name = self.pool.name(index);
         let (word, reason) = match refusal {
-            NotAdmitted::Open => ("open", "it failed too often and is left alone for now"),
+            NotAdmitted::Open(_) => {
+                ("open", "it failed too often, and its circuit breaker is open")
+            }
             NotAdmitted::Shed(_) => ("busy", "it has too much to do to answer in time"),
             NotAdmitted::Late => ("timeout", "its turn did not come in time"),
         };
         self.said.push((self.pool.backends()[index].tier, format!("{name}: {reason}")));
         if let NotAdmitted::Shed(wait) = refusal {
             self.is_busy_for(wait.unwrap_or(BUSY_WAIT));
+        }
+        if let NotAdmitted::Open(wait) = refusal {
+            self.open_for = Some(self.open_for.map_or(wait, |known| known.min(wait)));
         }
         if refusal == NotAdmitted::Late {
             self.queued += elapsed;
@@ -339,6 +380,10 @@ impl<'r> Attempts<'r> {
             BackendError::Unavailable(_)
             | BackendError::Unreachable(_)
             | BackendError::Timeout { .. } => Ok(()),
+            BackendError::Unusable(_) => {
+                self.has_unusable = true;
+                Ok(())
+            }
             BackendError::Unable { field, reason } => {
                 self.unable.push((field, reason));
                 Ok(())
@@ -409,6 +454,12 @@ impl<'r> Attempts<'r> {
         }
         if said.is_empty() {
             return InferenceError::Unavailable("this node has no backend".into());
+        }
+        if self.open_for.is_some() || self.has_unusable {
+            return InferenceError::OutOfService {
+                reason: said.join("; "),
+                retry_after: self.open_for,
+            };
         }
         InferenceError::Unavailable(said.join("; "))
     }

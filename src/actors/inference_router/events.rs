@@ -67,7 +67,7 @@ impl Drop for GenerationEvents {
 
 pub(super) fn word(error: &InferenceError) -> &'static str {
     match error {
-        InferenceError::Unavailable(_) => "unavailable",
+        InferenceError::Unavailable(_) | InferenceError::OutOfService { .. } => "unavailable",
         InferenceError::PoolUnavailable(_) => "pool_unavailable",
         InferenceError::Denied(_) => "denied",
         InferenceError::Busy { .. } => "busy",

@@ -34,6 +34,8 @@ pub(super) struct ModelLists {
 struct CachedModels {
     at: Option<Instant>,
     models: Vec<ModelInfo>,
+    /// Whether the backend has listed its models. Until then it may have any.
+    is_listed: bool,
 }
 
 impl ModelLists {
@@ -57,11 +59,17 @@ impl ModelLists {
         models.filter(|all| all.iter().any(|models| !models.is_empty()))
     }
 
+    /// Whether the backend at `index` has listed its models.
+    pub(super) fn is_listed(&self, index: usize) -> bool {
+        lock(&self.seen[index]).is_listed
+    }
+
     /// Who is there changes from one moment to the next, and costs nothing to ask.
     fn note_peers(&self, now: Instant) {
         for (backend, seen) in self.backends.iter().zip(self.seen.iter()) {
             if let BackendAddr::Peer(place) = &backend.addr {
-                *lock(seen) = CachedModels { at: Some(now), models: peer::models(place) };
+                *lock(seen) =
+                    CachedModels { at: Some(now), models: peer::models(place), is_listed: true };
             }
         }
     }
@@ -76,11 +84,15 @@ impl ModelLists {
         if !self.seen.iter().all(is_recent) {
             self.ask(deadline).await;
         }
-        let stock = |seen: &Mutex<CachedModels>| match &lock(seen).models[..] {
-            [] => Stock::Nothing,
-            [first, ..] if first.is_demo => Stock::Demo,
-            models if models.iter().any(|model| model.is_available) => Stock::Models,
-            _ => Stock::Unavailable,
+        let stock = |seen: &Mutex<CachedModels>| {
+            let seen = lock(seen);
+            match &seen.models[..] {
+                [] if !seen.is_listed => Stock::Unavailable,
+                [] => Stock::Nothing,
+                [first, ..] if first.is_demo => Stock::Demo,
+                models if models.iter().any(|model| model.is_available) => Stock::Models,
+                _ => Stock::Unavailable,
+            }
         };
         self.seen.iter().map(stock).collect()
     }
@@ -97,12 +109,15 @@ impl ModelLists {
     }
 }
 
-fn note(seen: &mut CachedModels, answer: Result<Vec<ModelInfo>, CallError>) -> Vec<ModelInfo> {
+fn note(
+    seen: &mut CachedModels,
+    answer: Result<Option<Vec<ModelInfo>>, CallError>,
+) -> Vec<ModelInfo> {
     match answer {
         Ok(models) => {
-            seen.at = Some(Instant::now());
-            seen.models.clone_from(&models);
-            models
+            let (at, is_listed) = (Some(Instant::now()), models.is_some());
+            *seen = CachedModels { at, models: models.unwrap_or_default(), is_listed };
+            seen.models.clone()
         }
         Err(CallError::Busy { .. }) => seen.models.clone(),
         Err(error @ (CallError::Late { .. } | CallError::Down { .. })) => {

@@ -127,7 +127,8 @@ impl InferenceRouterActor {
             .validate(&RequestLimits::default())
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         let (conversation, hold) = (ConversationKey::of(&request), hold.free_of_charge());
-        let plan = self.plan(&mut request, conversation, deadline).await?;
+        let plan =
+            self.plan(&mut request, hold.client, conversation, self.pool.begin(), deadline).await?;
         let (_, answer) = Attempts::new(&self.pool, &request, &hold, None, deadline, deadline)
             .run(&plan.steps)
             .await?;

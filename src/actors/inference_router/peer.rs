@@ -11,7 +11,7 @@ use bizra_domain::inference::request::RawRequest;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
     AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, ModelInfo, Tier,
-    WaitStage,
+    WaitStage, estimate,
 };
 use bizra_os::clock;
 use bizra_p2p::link::{BadAnswer, PeerLink, PeerPlace, ProvenAnswer};
@@ -23,6 +23,7 @@ use bizra_proof::identity::PublicKey;
 use bizra_proof::json::canonical;
 use serde_json::Value;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
 use crate::actor::run_blocking;
 use crate::actors::inference_router::proof::asked;
@@ -60,12 +61,13 @@ pub(super) fn models(place: &PeerPlace) -> Vec<ModelInfo> {
     link.models.iter().map(model).collect()
 }
 
-/// Has the node that has the place answer. Dropping the future cancels the work there.
+/// Has the node that has the place answer, unless it shows no progress for `silence`. Dropping the future cancels the work there.
 pub(super) async fn generate(
     place: &PeerPlace,
     request: &InferenceRequest,
     pieces: Option<mpsc::Sender<AnswerPiece>>,
     until: Deadline,
+    silence: Duration,
 ) -> Result<Generated, BackendError> {
     let began = Instant::now();
     let Some(link) = place.link() else {
@@ -90,16 +92,17 @@ pub(super) async fn generate(
         envelope_id: id.to_hex(),
         request: RawRequest { model: request.model.clone(), ..RawRequest::from(request) },
         wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
-        is_streamed: pieces.is_some(),
+        // Also for a caller that does not stream: nothing else tells a working member from a silent one.
+        is_streamed: true,
     };
     let unreachable =
         |error: P2pError| BackendError::Unreachable(format!("{}: {error}", link.name));
     let (peer_id, addresses) = (&link.peer_id, &link.addresses);
     let answer = async {
-        let asked = link.network.ask(peer_id, addresses, WORK, &work).await;
-        let (first, frames) = asked.map_err(unreachable)?;
+        let asked = timeout(silence, link.network.ask(peer_id, addresses, WORK, &work)).await;
+        let (first, frames) = asked.map_err(|_| silent(place, None))?.map_err(unreachable)?;
         tokio::select! {
-            received = receive(first, frames, place, &link, pieces, began) => received,
+            received = receive(first, frames, place, &link, pieces, began, silence) => received,
             () = gone(place) => Err(left(&link, &"it answers nothing any more")),
         }
     };
@@ -109,19 +112,21 @@ pub(super) async fn generate(
     let asked = asked(request).map_err(|error| failed(place, error.to_string()))?;
     let key = signer(place, &link, &envelope).await;
     // Reads up to two mebibytes.
-    let proven = run_blocking(move || {
-        let envelope = envelope.to_string().into_bytes();
-        let proven = prove(&envelope, id, &key, &asked, shown.as_deref());
-        proven.map(|(verified, payload)| (verified, payload, envelope))
-    });
+    let proven = run_blocking(move || prove(&envelope, id, &key, &asked, shown.as_deref()));
     let (verified, payload, envelope) = proven.await.map_err(|reason| {
-        place.report(BadAnswer { public_key: link.public_key, reason: reason.clone() });
+        place.report(BadAnswer { peer_id: link.peer_id.clone(), reason: reason.clone() });
         BackendError::PeerFailed(format!("the answer of {} is not believed: {reason}", link.name))
     })?;
     let duration = began.elapsed();
     offer(place, &link, request, &payload, envelope);
     let parent = Parent { id: verified.id, content_hash: *verified.content_hash.as_bytes() };
-    Ok(generated(&payload, parent, first.unwrap_or(duration), duration))
+    let mut generated = generated(&payload, parent, first.unwrap_or(duration), duration);
+    // The counts are the member's claim, and are charged to the caller.
+    let output_max =
+        estimate::answer_tokens_max(&generated.text, &generated.calls).min(request.max_tokens);
+    generated.prompt_tokens = generated.prompt_tokens.min(estimate::prompt_tokens_max(request));
+    generated.completion_tokens = generated.completion_tokens.min(output_max);
+    Ok(generated)
 }
 
 /// Has an answer checked later, if a model that reads it can say whether it is its own.
@@ -174,6 +179,12 @@ fn left(link: &PeerLink, reason: &dyn Display) -> BackendError {
     BackendError::PeerFailed(format!("{name} left in the middle of its answer: {reason}"))
 }
 
+fn silent(place: &PeerPlace, first_token: Option<Duration>) -> BackendError {
+    let stage =
+        if first_token.is_some() { WaitStage::BetweenTokens } else { WaitStage::FirstToken };
+    BackendError::Timeout { backend: place.name().to_owned(), stage }
+}
+
 fn failed(place: &PeerPlace, reason: String) -> BackendError {
     BackendError::Failed { backend: place.name().to_owned(), reason }
 }
@@ -194,10 +205,12 @@ async fn receive(
     link: &PeerLink,
     pieces: Option<mpsc::Sender<AnswerPiece>>,
     began: Instant,
+    silence: Duration,
 ) -> Result<Received, BackendError> {
     let (mut shown, mut first) = (pieces.is_some().then(String::new), None);
     loop {
         match piece {
+            WorkPiece::Text(text) if text.is_empty() => {}
             WorkPiece::Text(text) => {
                 first.get_or_insert_with(|| began.elapsed());
                 // What was not asked for is not kept.
@@ -216,20 +229,25 @@ async fn receive(
             }
             WorkPiece::Failed(failure) => return Err(failure.into_backend_error(place.name())),
         }
-        piece = frames.receive().await.map_err(|error| left(link, &error))?;
+        let next = timeout(silence, frames.receive()).await.map_err(|_| silent(place, first))?;
+        piece = next.map_err(|error| left(link, &error))?;
     }
 }
 
 /// The payload of the envelope, if it is the one that was asked for: with the id that was drawn for it, so
 /// that it is no older one, signed by `key`, over what was asked, with the text that was shown.
 fn prove(
-    envelope: &[u8],
+    envelope: &Value,
     id: EnvelopeId,
     key: &PublicKey,
     asked: &Value,
     shown: Option<&str>,
-) -> Result<(VerifiedEnvelope, Value), String> {
-    let (report, verified) = examine(envelope, clock::now_ms(), &Options::default());
+) -> Result<(VerifiedEnvelope, Value, Vec<u8>), String> {
+    // The id proves that it is fresh, so the member's clock need not agree with ours.
+    let made = envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
+    let at_ms = made.map_or_else(clock::now_ms, |it| it.as_millisecond());
+    let bytes = envelope.to_string().into_bytes();
+    let (report, verified) = examine(&bytes, at_ms, &Options::default());
     let mut verified = verified.ok_or_else(|| report.error.unwrap_or_default())?;
     if verified.public_key != *key {
         return Err("another node signed it".to_owned());
@@ -249,7 +267,7 @@ fn prove(
     if shown.is_some_and(|shown| payload["text"] != shown) {
         return Err("it proves another text than was sent".to_owned());
     }
-    Ok((verified, payload))
+    Ok((verified, payload, bytes))
 }
 
 /// What was proven, as from any backend.
@@ -325,10 +343,15 @@ mod tests {
         let now = clock::now_ms();
         let honest = sealed(&member, ID, now, &payload);
         let judge = |envelope: &Value, shown| {
-            let bytes = envelope.to_string().into_bytes();
-            prove(&bytes, ID, member.public_key(), &asked, shown).map(|(_, payload)| payload)
+            prove(envelope, ID, member.public_key(), &asked, shown).map(|(_, payload, _)| payload)
         };
         assert_eq!(judge(&honest, Some("yes")), Ok(payload.clone()));
+        for skew_ms in [-3_600_000, 45_000] {
+            assert!(
+                judge(&sealed(&member, ID, now + skew_ms, &payload), None).is_ok(),
+                "{skew_ms}"
+            );
+        }
         let mut altered = honest.clone();
         altered["payload"]["text"] = "no".into();
         let mut withheld = honest.clone();
@@ -340,7 +363,6 @@ mod tests {
             ("withheld", withheld),
             ("foreign", sealed(&other, ID, now, &payload)),
             ("replayed", sealed(&member, EnvelopeId([8; 16]), now, &payload)),
-            ("stale", sealed(&member, ID, now - 3_600_000, &payload)),
             ("of another prompt", sealed(&member, ID, now, &elsewhere)),
             ("nothing", json!({})),
         ] {

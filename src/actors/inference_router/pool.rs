@@ -82,8 +82,8 @@ enum Called {
 /// Why a backend is not asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NotAdmitted {
-    /// Its breaker lets no call pass.
-    Open,
+    /// Its breaker lets no call pass for this long.
+    Open(Duration),
     /// Waiting is useless or there is no room; how long it would take, if that is known.
     Shed(Option<Duration>),
     /// The deadline passed at the door.
@@ -156,19 +156,21 @@ impl BackendPool {
         self.0.backends[index].addr.name()
     }
 
-    /// Notes a request: it earns a share of an extra call. Tells how each backend does, and the
-    /// number of the request.
-    ///
-    /// `conversation` is that of a later turn.
-    pub(super) fn begin(
-        &self,
-        model: Option<&str>,
-        conversation: Option<ConversationKey>,
-    ) -> (Vec<BackendLoad>, usize) {
-        let now = self.now();
+    /// Notes a request, which earns a share of a retry, and returns its number.
+    pub(super) fn begin(&self) -> usize {
         let mut known = self.known();
         known.retries.earn();
         known.requests = known.requests.wrapping_add(1);
+        known.requests
+    }
+
+    /// The load of each backend. `conversation` is that of a later turn.
+    pub(super) fn loads(
+        &self,
+        model: Option<&str>,
+        conversation: Option<ConversationKey>,
+    ) -> Vec<BackendLoad> {
+        let (now, known) = (self.now(), self.known());
         let last = conversation.and_then(|key| known.affinity.last(key));
         let standing = |(index, backend_state): (usize, &BackendState)| BackendLoad {
             is_shut: !known.breakers.would_pass(index, model, now),
@@ -176,12 +178,12 @@ impl BackendPool {
             first_token: backend_state.first_tokens.percentile(50),
             has_cached_prefix: last == Some(index),
         };
-        (known.backends.iter().enumerate().map(standing).collect(), known.requests)
+        known.backends.iter().enumerate().map(standing).collect()
     }
 
-    /// Whether a request without a model would be let through to a backend.
-    pub(super) fn would_pass(&self, index: usize) -> bool {
-        self.known().breakers.would_pass(index, None, self.now())
+    /// Whether the breaker of `model` at the backend would let a request through.
+    pub(super) fn would_pass(&self, index: usize, model: Option<&str>) -> bool {
+        self.known().breakers.would_pass(index, model, self.now())
     }
 
     /// The right to ask the backend at `index`, after having waited for it. While the request waits,
@@ -224,7 +226,10 @@ impl BackendPool {
         let waited = came.elapsed();
         place.holder = Some((client, hold.reservation.priority, Instant::now()));
         self.meter().waited(self.name(index), waited);
-        self.pass(place, model, waited).ok_or(NotAdmitted::Open)
+        let pass = self.pass(place, model, waited);
+        pass.ok_or_else(|| {
+            NotAdmitted::Open(self.known().breakers.open_for(index, model, self.now()))
+        })
     }
 
     /// A place at the door of the backend, inside or in the queue.
@@ -238,7 +243,7 @@ impl BackendPool {
         let now = self.now();
         let mut known = self.known();
         if !known.breakers.would_pass(index, model, now) {
-            return Err(NotAdmitted::Open);
+            return Err(NotAdmitted::Open(known.breakers.open_for(index, model, now)));
         }
         let backend_state = &mut known.backends[index];
         let wait = backend_state.admission.wait(client);
@@ -316,6 +321,7 @@ impl BackendPool {
                 name: backend.addr.name().to_string(),
                 kind: backend.kind,
                 tier: backend.tier,
+                is_shared: backend.is_shared,
                 breaker: known.breakers.status(index, now).as_str(),
                 parallel: backend.parallel,
                 running: backend_state.admission.running(),
@@ -437,16 +443,18 @@ impl CallPermit {
         self.waited
     }
 
-    /// Takes note of how the call ended.
-    pub(super) fn end(mut self, outcome: Result<&Generated, &BackendError>) {
-        let blame = match outcome {
-            Ok(generated) => {
-                self.place.took = Some(self.began.elapsed());
-                self.measure(generated);
-                Blame::Works
-            }
-            Err(error) => error.blame(),
-        };
+    /// Whether a failure of this call would open the breaker.
+    pub(super) fn would_open(&self) -> bool {
+        let pool = &self.place.pool;
+        self.pass.as_ref().is_some_and(|pass| pool.known().breakers.would_open(pass, pool.now()))
+    }
+
+    /// Records the outcome of the call, and what it says about the backend.
+    pub(super) fn end(mut self, outcome: Result<&Generated, &BackendError>, blame: Blame) {
+        if let Ok(generated) = outcome {
+            self.place.took = Some(self.began.elapsed());
+            self.measure(generated);
+        }
         self.close(blame, outcome.map_or_else(BackendError::word, |_| "ok"));
     }
 

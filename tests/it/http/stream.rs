@@ -63,6 +63,10 @@ impl Actor for Scripted {
                 reply.send(vec![model(Tier::Edge), model(Tier::Local)]);
                 return Ok(());
             }
+            InferenceMsg::Ready { reply } => {
+                reply.send(Ok(()));
+                return Ok(());
+            }
             InferenceMsg::Recommend { .. } | InferenceMsg::Backends { .. } => return Ok(()),
         };
         self.seen.lock().unwrap().push((*request).clone());

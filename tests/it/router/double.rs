@@ -135,7 +135,7 @@ impl Actor for Double {
                 return Ok(());
             }
             BackendMsg::Models { reply } => {
-                reply.send(vec![listed(self.name, self.tier, true)]);
+                reply.send(Some(vec![listed(self.name, self.tier, true)]));
                 return Ok(());
             }
         };

@@ -34,7 +34,7 @@ async fn a_missing_model_is_told_with_its_path_and_the_fix() {
         panic!("there is no such file")
     };
     assert!(reason.contains("/nonexistent/model.gguf") && reason.contains("--model"), "{reason}");
-    let models = addr.models(Deadline::after(SECOND)).await.unwrap();
+    let models = addr.models(Deadline::after(SECOND)).await.unwrap().unwrap();
     assert!(!models[0].is_available && models[0].note.is_some());
 }
 

@@ -73,7 +73,7 @@ impl Actor for Scripted {
     ) -> Result<(), Failure> {
         match message {
             BackendMsg::Models { reply } => {
-                reply.send(vec![listed(self.name, self.tier, self.left() > 0)]);
+                reply.send(Some(vec![listed(self.name, self.tier, self.left() > 0)]));
             }
             BackendMsg::Check { reply, .. } => reply.send(Ok(None)),
             BackendMsg::Generate { pieces: listener, mut reply, .. } => {
@@ -195,7 +195,13 @@ where
         let places = BACKEND_PLACES;
         let (spec, addr) = ChildSpec::actor(name, permanent(), SECOND, places, metrics, make);
         children.push(spec);
-        known.push(Backend { kind: "scripted", tier, parallel, addr: addr.into() });
+        known.push(Backend {
+            kind: "scripted",
+            tier,
+            parallel,
+            is_shared: true,
+            addr: addr.into(),
+        });
     }
     let gates = GateRunner::new(constitution, metrics);
     let notary = Notary::default();

@@ -34,6 +34,8 @@ pub(crate) async fn remote(
             parallel: 2,
             probe_pause: SECOND,
             section: section.to_owned(),
+            is_configured: false,
+            is_shared: true,
         },
     );
     let settings = settings();
@@ -75,5 +77,5 @@ pub(crate) async fn next_text(pieces: &mut mpsc::Receiver<AnswerPiece>) -> Optio
 }
 
 pub(crate) async fn models(addr: &Addr<BackendMsg>) -> Vec<ModelInfo> {
-    addr.models(soon()).await.unwrap()
+    addr.models(soon()).await.unwrap().unwrap_or_default()
 }

@@ -107,7 +107,7 @@ impl From<InferenceError> for Error {
     fn from(error: InferenceError) -> Self {
         let message = error.to_string();
         match error {
-            InferenceError::Unavailable(_) => {
+            InferenceError::Unavailable(_) | InferenceError::OutOfService { .. } => {
                 Error::unavailable(message).code("INFERENCE_UNAVAILABLE")
             }
             InferenceError::PoolUnavailable(_) => {

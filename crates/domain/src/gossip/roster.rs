@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::id::NodeId;
 use bizra_proof::identity::{KeyUse, PublicKey, Signature, is_label};
 use bizra_proof::json::canonical;
 use serde::{Deserialize, Serialize};
@@ -110,6 +111,11 @@ pub fn transport_key(peer_id: &str) -> Option<PublicKey> {
     let bytes = bs58::decode(peer_id).into_vec().ok()?;
     let key = bytes.strip_prefix(&PEER_ID_START)?;
     PublicKey::admit(key.try_into().ok()?).ok()
+}
+
+/// Whether `text` is a peer id or a whole node id. A name or a prefix could be claimed by another machine.
+pub fn is_member_id(text: &str) -> bool {
+    text.len() < 64 && (transport_key(text).is_some() || NodeId::from_hex(text).is_ok())
 }
 
 /// A member, or somebody who was one.

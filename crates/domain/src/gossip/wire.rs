@@ -166,7 +166,7 @@ pub struct WorkRequest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WorkPiece {
-    /// The next piece of text.
+    /// The next piece of text. Empty as a sign of progress while the model reads, reasons or writes a tool call.
     Text(String),
     /// The end: the proof, which has the whole answer in it.
     Envelope(Value),
@@ -225,6 +225,7 @@ impl From<InferenceError> for WorkFailure {
                 Self::Busy { wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX) }
             }
             InferenceError::Unavailable(_)
+            | InferenceError::OutOfService { .. }
             | InferenceError::PoolUnavailable(_)
             | InferenceError::UnknownModel { .. }
             | InferenceError::DiskFull(_) => Self::Unavailable { reason },
@@ -237,7 +238,7 @@ impl From<InferenceError> for WorkFailure {
             }
             InferenceError::Denied(_) => Self::Unavailable {
                 reason: format!(
-                    "that machine holds this node to the terms of a key, and says: {reason}"
+                    "that machine limits this node, as it would a key (its owner can change that with bizra keys), and says: {reason}"
                 ),
             },
             InferenceError::Timeout => Self::Timeout,

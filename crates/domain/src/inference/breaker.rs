@@ -261,6 +261,20 @@ impl Breakers {
         self.breakers.get_mut(&entry.key)?.leave(entry.pass, blame, now, &self.rules)
     }
 
+    /// Whether a failure of this call would open its breaker.
+    pub fn would_open(&self, entry: &BreakerPass, now: Duration) -> bool {
+        let breaker = self.breakers.get(&entry.key).cloned();
+        breaker.and_then(|mut it| it.leave(entry.pass, Blame::Fails, now, &self.rules)).is_some()
+    }
+
+    /// Time until the breaker of `model` at `endpoint` admits a probe; zero unless it is open.
+    pub fn open_for(&self, endpoint: usize, model: Option<&str>, now: Duration) -> Duration {
+        match self.breakers.get(&self.known(endpoint, model)).map(|it| it.state) {
+            Some(BreakerState::Open { until }) => until.saturating_sub(now),
+            _ => Duration::ZERO,
+        }
+    }
+
     /// How the breakers of `endpoint` stand: the worst of them.
     pub fn status(&self, endpoint: usize, now: Duration) -> BreakerStatus {
         let of_it = self.breakers.iter().filter(|((at, _), _)| *at == endpoint);

@@ -7,6 +7,7 @@ use bizra_proof::reject::RejectCode;
 use serde_json::Value;
 
 use crate::inference::Tier;
+use crate::inference::route::is_same_model;
 
 /// What was waited for when time ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +40,9 @@ pub enum BackendError {
     /// It is known not to be there, or has no model; says what to do. Nothing was sent.
     #[error("{0}")]
     Unavailable(String),
+    /// The model cannot be loaded, and asking again will not change that. Says what to do.
+    #[error("{0}")]
+    Unusable(String),
     /// No connection, or it broke before the answer began; says where and what to do.
     #[error("{0}")]
     Unreachable(String),
@@ -140,6 +144,7 @@ impl BackendError {
     pub const fn word(&self) -> &'static str {
         match self {
             Self::Unavailable(_)
+            | Self::Unusable(_)
             | Self::Unreachable(_)
             | Self::TurnedAway { status: 502 | 504, .. } => "unavailable",
             Self::Busy { .. } | Self::TurnedAway { .. } => "busy",
@@ -173,6 +178,7 @@ impl BackendError {
             }
             Self::TurnedAway { .. }
             | Self::Unavailable(_)
+            | Self::Unusable(_)
             | Self::Unable { .. }
             | Self::Busy { .. }
             | Self::Timeout { .. }
@@ -196,6 +202,14 @@ pub enum InferenceError {
     /// No backend can serve it; says what was tried and what to do.
     #[error("{0}")]
     Unavailable(String),
+    /// No backend can serve it for longer than a moment: a circuit breaker is open, or a person has to act.
+    #[error("{reason}")]
+    OutOfService {
+        /// Backends tried, and what to do.
+        reason: String,
+        /// Time until a retry can succeed; `None` if waiting does not help.
+        retry_after: Option<Duration>,
+    },
     /// The pool was asked for, no backend serves it, and no lower tier can take its place.
     #[error("{0}")]
     PoolUnavailable(String),
@@ -263,6 +277,32 @@ pub enum InferenceError {
     /// A backend failed and no other could take over.
     #[error("{0}")]
     Failed(String),
+}
+
+impl InferenceError {
+    /// The error as a key holder or a member may read it: without addresses, file paths, or models that are not among
+    /// `allowed` (`None` allows all).
+    #[must_use]
+    pub fn redacted(mut self, allowed: Option<&[String]>) -> Self {
+        match &mut self {
+            Self::Unavailable(reason)
+            | Self::PoolUnavailable(reason)
+            | Self::OutOfService { reason, .. } => {
+                "no backend can serve this request at present; the node's owner finds the reason in its log".clone_into(reason);
+            }
+            Self::PeerFailed(reason) | Self::Failed(reason) => {
+                "the backend failed; the node's owner finds the reason in its log"
+                    .clone_into(reason);
+            }
+            Self::UnknownModel { available, .. } => {
+                if let Some(allowed) = allowed {
+                    available.retain(|name| allowed.iter().any(|it| is_same_model(it, name)));
+                }
+            }
+            _ => {}
+        }
+        self
+    }
 }
 
 fn too_long(tokens: usize, context: usize) -> String {

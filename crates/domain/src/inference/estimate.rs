@@ -2,6 +2,7 @@
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::{Message, Role};
+use crate::inference::tools::ToolCall;
 
 /// Tokens that a chat template puts around each message, and once more where the answer begins.
 const MESSAGE_TOKENS: usize = 4;
@@ -33,6 +34,12 @@ pub fn prompt_tokens(request: &InferenceRequest) -> usize {
 /// sends more is told by their length.
 pub fn answer_tokens(text: &str, pieces: usize) -> usize {
     pieces.max(text_tokens(text)).min(text.len())
+}
+
+/// The most tokens that an answer with this text and these calls can have: one per byte, and the markup of the calls.
+pub fn answer_tokens_max(text: &str, calls: &[ToolCall]) -> usize {
+    let call = |it: &ToolCall| it.name.len() + it.arguments.len() + TOOL_TOKENS;
+    text.len() + calls.iter().map(call).sum::<usize>() + 1
 }
 
 /// Within a tenth of what the vocabularies in use have for English, program code and JSON: words are a token or

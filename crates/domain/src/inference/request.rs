@@ -383,6 +383,22 @@ impl RawRequest {
     }
 }
 
+impl InferenceRequest {
+    /// The smallest request that a working backend answers, for health checks.
+    ///
+    /// # Errors
+    /// If `model` is no valid name.
+    pub fn canary(model: Option<String>) -> Result<Self, RequestError> {
+        let raw = RawRequest {
+            prompt: "Hi".to_owned(),
+            max_tokens: Some(1),
+            model,
+            ..RawRequest::default()
+        };
+        raw.validate(&RequestLimits::default())
+    }
+}
+
 impl From<&InferenceRequest> for RawRequest {
     /// The request as another node is sent it, which checks it by its own limits. It has neither tier nor
     /// model: those are this node's words for them.

@@ -127,7 +127,7 @@ pub struct Offer {
 pub enum Stock {
     /// A model that would answer now.
     Models,
-    /// Models that were seen and do not work now.
+    /// Models that were seen or are configured, and do not work now.
     Unavailable,
     /// Nothing but the demo.
     Demo,
@@ -204,10 +204,12 @@ pub struct NoSuchModel {
 /// Plans the attempts at a request.
 ///
 /// The tier asked for comes first, or else the one that `complexity` asks for; then lower tiers,
-/// nearest first; then the other tier of this site, should the first not answer. The pool is used
-/// only when it is asked for, the prompt asks for it, or nothing here has the model or any but the demo: a
-/// prompt does not leave for other nodes because a backend here is out of order. With a model named, only its backends are tried; with a
-/// tier besides, only those of this tier: who says both means this model there and no other.
+/// nearest first; then the other tier of this site, should the first not answer. With a model named, only its backends
+/// are tried; with a tier besides, only those of this tier.
+///
+/// A prompt leaves for the pool only if the request asks for that tier, no backend here has the model (or any model),
+/// or `overflow` is enabled. Neither its complexity nor a failure here sends it away. With `overflow`, backends that
+/// have room come before those that are full, whatever their tier.
 ///
 /// A last resort comes after all others, whatever its tier, unless that tier was asked for.
 ///
@@ -223,6 +225,7 @@ pub fn plan(
     complexity: Complexity,
     offers: &[Offer],
     turn: usize,
+    overflow: bool,
 ) -> Result<Vec<RouteStep>, NoSuchModel> {
     let wanted = requested.unwrap_or(complexity.tier());
     let has_model = |offer: &Offer| {
@@ -234,7 +237,9 @@ pub fn plan(
     let mut steps = Vec::with_capacity(offers.len() + 1);
     let is_here =
         |offer: &Offer| offer.tier != Tier::Pool && !offer.is_last_resort && has_model(offer);
-    let uses_pool = wanted == Tier::Pool || requested.is_none() && !offers.iter().any(is_here);
+    let overflow = overflow && requested.is_none();
+    let uses_pool =
+        overflow || requested.map_or_else(|| !offers.iter().any(is_here), |it| it == Tier::Pool);
     let mut order: Vec<usize> = (0..offers.len())
         .filter(|index| has_model(&offers[*index]))
         .filter(|index| offers[*index].tier != Tier::Pool || uses_pool)
@@ -259,7 +264,8 @@ pub fn plan(
         known => known,
     };
     let place = |offer: &Offer| {
-        (offer.is_last_resort && requested != Some(offer.tier), rank(wanted, offer.tier))
+        let is_last_resort = offer.is_last_resort && requested != Some(offer.tier);
+        (is_last_resort, overflow && offer.standing.is_full(), rank(wanted, offer.tier))
     };
     let best = [Tier::Edge, Tier::Local, Tier::Pool].map(|tier| best_pace(offers, tier));
     let turns = turns(offers, turn);

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::timestamp_text;
 
-use super::{AccessKey, DAY_MS, KEYS_MAX, KeyError, OWNER, Posting, day_of, member_account};
+use super::{
+    AccessKey, DAY_MS, KEYS_MAX, KeyError, KeyTerms, OWNER, Posting, day_of, member_account,
+};
 use crate::rate::ClientAddr;
 
 const MINUTE_US: i64 = 60_000_000;
@@ -105,6 +107,8 @@ pub struct Budgets {
     holders: HashMap<ClientAddr, String>,
     day: u32,
     today: HashMap<String, Spending>,
+    /// Terms of members that have no key.
+    member_terms: KeyTerms,
 }
 
 fn holder(digest: &Digest) -> ClientAddr {
@@ -121,6 +125,12 @@ impl Budgets {
                 posting.usage.tokens();
         }
         budgets
+    }
+
+    /// Holds members without a key of their own to these terms.
+    #[must_use]
+    pub fn limiting_members(self, member_terms: KeyTerms) -> Self {
+        Self { member_terms, ..self }
     }
 
     /// Every key.
@@ -176,7 +186,10 @@ impl Budgets {
     /// [`Denial::Key`].
     pub fn identify(&self, secret: &[u8], now_ms: i64) -> Result<ClientAddr, Denial> {
         let client = holder(&domain_separated_digest(secret));
-        self.key_of(client).filter(|key| !key.is_expired(now_ms)).map(|_| client).ok_or(Denial::Key)
+        self.key_of(client)
+            .filter(|key| !key.terms.is_expired(now_ms))
+            .map(|_| client)
+            .ok_or(Denial::Key)
     }
 
     /// Tokens that an account has spent today, and has reserved.
@@ -216,8 +229,11 @@ impl Budgets {
         let model = model.map(str::to_owned);
         let mut reservation =
             Reservation { account, day, model, input_max, output_max, priority: 1 };
-        if let Some(key) = self.keys.get(&reservation.account) {
-            hold_to(key, spending, &mut reservation, now_ms)?;
+        let member_terms = matches!(client, ClientAddr::Member(_)).then_some(&self.member_terms);
+        if let Some(terms) =
+            self.keys.get(&reservation.account).map(|key| &key.terms).or(member_terms)
+        {
+            hold_to(terms, spending, &mut reservation, now_ms)?;
         }
         spending.reserved += reservation.tokens();
         Ok(reservation)
@@ -236,15 +252,14 @@ impl Budgets {
 
 /// Narrows a reservation to what the key allows, and counts the request.
 fn hold_to(
-    key: &AccessKey,
+    terms: &KeyTerms,
     spending: &mut Spending,
     reservation: &mut Reservation,
     now_ms: i64,
 ) -> Result<(), Denial> {
-    let terms = &key.terms;
     match &reservation.model {
-        _ if key.is_expired(now_ms) => return Err(Denial::Key),
-        Some(model) if key.models().is_some_and(|all| !all.contains(model)) => {
+        _ if terms.is_expired(now_ms) => return Err(Denial::Key),
+        Some(model) if terms.allowed_models().is_some_and(|all| !all.contains(model)) => {
             return Err(Denial::Model(terms.models.clone()));
         }
         Some(_) => {}

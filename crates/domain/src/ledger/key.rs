@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::member_account;
-use crate::gossip::roster::transport_key;
+use crate::gossip::roster::{is_member_id, transport_key};
 use crate::name::is_plain;
 
 /// Before every key, so that it is never taken for the placeholder that clients send where none is needed.
@@ -36,8 +36,28 @@ pub struct KeyTerms {
     /// Its weight where requests wait: with 3 it gets about three times the time of one with 1, which all others have.
     #[schema(minimum = 1, maximum = 10)]
     pub priority: Option<u8>,
+    /// Peer ids or node ids of the members that may answer its prompts; null is all that the node allows.
+    #[schema(max_items = 64)]
+    pub allowed_members: Option<Vec<String>>,
     /// Peer id of a member of the federation. The terms then hold for its prompts, and the key opens nothing.
     pub member: Option<String>,
+}
+
+impl KeyTerms {
+    /// Whether the key has expired.
+    pub fn is_expired(&self, now_ms: i64) -> bool {
+        self.expires_ms().is_some_and(|end_ms| end_ms <= now_ms)
+    }
+
+    fn expires_ms(&self) -> Option<i64> {
+        Some(self.expires.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond())
+    }
+
+    /// The models that the key may name, as its owner spelled them; `None` is all.
+    pub fn allowed_models(&self) -> Option<Vec<String>> {
+        let Self { models, fallback_model, .. } = self;
+        (!models.is_empty()).then(|| models.iter().chain(fallback_model).cloned().collect())
+    }
 }
 
 /// Why keys were not changed.
@@ -75,21 +95,6 @@ impl AccessKey {
         member.map_or_else(|| format!("key:{}", self.name), |key| member_account(key.node_id()))
     }
 
-    /// Whether its time is over.
-    pub fn is_expired(&self, now_ms: i64) -> bool {
-        self.expires_ms().is_some_and(|end_ms| end_ms <= now_ms)
-    }
-
-    fn expires_ms(&self) -> Option<i64> {
-        Some(self.terms.expires.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond())
-    }
-
-    /// The models that it may name, as its owner spelled them; `None` is all.
-    pub fn models(&self) -> Option<Vec<String>> {
-        let KeyTerms { models, fallback_model, .. } = &self.terms;
-        (!models.is_empty()).then(|| models.iter().chain(fallback_model).cloned().collect())
-    }
-
     pub(super) fn check(&self) -> Result<(), KeyError> {
         let terms = &self.terms;
         let is_model = |name: &String| (1..=256).contains(&name.len()) && name != "auto";
@@ -117,9 +122,17 @@ impl AccessKey {
             ),
             (terms.priority.is_none_or(|it| (1..=10).contains(&it)), "priority", "is 1 to 10"),
             (
-                terms.expires.is_some() == self.expires_ms().is_some(),
+                terms.expires.is_some() == terms.expires_ms().is_some(),
                 "expires",
                 "is a time such as 2027-01-31T12:00:00Z",
+            ),
+            (
+                terms
+                    .allowed_members
+                    .iter()
+                    .all(|ids| ids.len() <= 64 && ids.iter().all(|it| is_member_id(it))),
+                "allowed_members",
+                "are at most 64 peer ids or whole node ids",
             ),
             (
                 terms.member.iter().all(|it| it.len() < 64 && transport_key(it).is_some()),

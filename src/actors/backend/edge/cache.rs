@@ -273,7 +273,7 @@ impl ModelCache {
         };
         match &found.peek {
             Ok(_) => Ok(found.clone()),
-            Err(reason) => Err(BackendError::Unavailable(reason.clone())),
+            Err(reason) => Err(BackendError::Unusable(reason.clone())),
         }
     }
 
@@ -325,7 +325,7 @@ impl ModelCache {
                         if self.state().broken.insert(key, failure).is_none() {
                             warn!(actor = NAME, reason, "a model is too large");
                         }
-                        return Err(BackendError::Unavailable(reason));
+                        return Err(BackendError::Unusable(reason));
                     }
                 }
             }
@@ -334,7 +334,7 @@ impl ModelCache {
         let ended = load.wait_for(|load| !matches!(load, Load::Loading)).await;
         match ended.as_deref() {
             Ok(Load::Ready(model)) => Ok(Lease { model: model.clone(), held }),
-            Ok(Load::Broken(reason)) => Err(BackendError::Unavailable(reason.clone())),
+            Ok(Load::Broken(reason)) => Err(BackendError::Unusable(reason.clone())),
             _ => Err(BackendError::Unavailable(format!("model {} was not loaded", seen.name))),
         }
     }

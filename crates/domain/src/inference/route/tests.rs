@@ -24,7 +24,7 @@ fn plan(
     complexity: Complexity,
     offers: &[Offer],
 ) -> Result<Vec<RouteStep>, NoSuchModel> {
-    super::plan(requested, model, complexity, offers, 0)
+    super::plan(requested, model, complexity, offers, 0, false)
 }
 
 #[test]
@@ -221,7 +221,7 @@ fn of_one_tier_who_works_has_room_and_is_fast_comes_first() {
 fn equal_backends_take_turns() {
     let offers = [Tier::Local, Tier::Edge, Tier::Local, Tier::Local].map(|tier| offer(tier, &[]));
     let firsts = (0..6).map(|turn| {
-        let steps = super::plan(Some(Tier::Local), None, Complexity::Simple, &offers, turn);
+        let steps = super::plan(Some(Tier::Local), None, Complexity::Simple, &offers, turn, false);
         steps.unwrap()[0]
     });
     assert_eq!(firsts.collect::<Vec<_>>(), [0, 2, 3, 0, 2, 3].map(RouteStep::Try));
@@ -237,7 +237,8 @@ fn who_was_slow_is_asked_now_and_then() {
     let offers = [paced(1000), paced(10)];
     let slow_turns: Vec<_> = (0..64)
         .filter(|turn| {
-            let steps = super::plan(Some(Tier::Local), None, Complexity::Simple, &offers, *turn);
+            let steps =
+                super::plan(Some(Tier::Local), None, Complexity::Simple, &offers, *turn, false);
             steps.unwrap()[0] == RouteStep::Try(0)
         })
         .collect();
@@ -272,7 +273,7 @@ proptest! {
         let ranks: Vec<_> = seen.iter().map(|index| rank(wanted, tiers[*index])).collect();
         prop_assert!(ranks.is_sorted());
         let has_own = tiers.iter().any(|tier| *tier != Tier::Pool);
-        let uses_pool = wanted == Tier::Pool || requested.is_none() && !has_own;
+        let uses_pool = requested == Some(Tier::Pool) || requested.is_none() && !has_own;
         let tried = tiers.iter().filter(|tier| **tier != Tier::Pool || uses_pool).count();
         prop_assert_eq!(seen.len(), tried);
     }
@@ -282,6 +283,25 @@ proptest! {
         let longer = Complexity::estimate(&prompt, max_tokens.saturating_add(3000));
         prop_assert!(longer >= Complexity::estimate(&prompt, max_tokens));
     }
+}
+
+#[test]
+fn a_prompt_leaves_only_when_that_is_asked_for_or_enabled() {
+    let mut offers = vec![offer(Tier::Local, &["both"]), offer(Tier::Pool, &["both", "theirs"])];
+    let (here, there) = (RouteStep::Try(0), RouteStep::Try(1));
+    let steps = |tier, model, complexity, overflow, offers: &[Offer]| {
+        super::plan(tier, model, complexity, offers, 0, overflow).unwrap()
+    };
+    for model in [None, Some("both")] {
+        assert_eq!(steps(None, model, Complexity::Expert, false, &offers), [here]);
+        assert_eq!(steps(None, model, Complexity::Expert, true, &offers), [there, here]);
+        assert_eq!(steps(None, model, Complexity::Simple, true, &offers), [here, there]);
+        assert_eq!(steps(Some(Tier::Local), model, Complexity::Expert, true, &offers), [here]);
+    }
+    assert_eq!(steps(None, Some("theirs"), Complexity::Simple, false, &offers), [there]);
+    offers[0].standing.load = 1.0;
+    assert_eq!(steps(None, None, Complexity::Simple, false, &offers), [here]);
+    assert_eq!(steps(None, None, Complexity::Simple, true, &offers), [there, here]);
 }
 
 #[test]
