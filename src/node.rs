@@ -164,6 +164,9 @@ impl NodeResources {
         if let Some(retention) = config.store.retention() {
             store.limit_log(retention);
         }
+        if !config.store.keep_answer_text {
+            store.discard_bodies();
+        }
         let keystore = keys::open(&config.node, passphrase, &store).await?;
         let file = config.gates.constitution.as_deref();
         let constitution = file.map_or_else(|| Ok(Constitution::default()), read)?;
@@ -509,14 +512,25 @@ fn watched(config: &Config, store: &Arc<Store>) -> Metrics {
             ),
             waiting: store.waiting(),
             refusal: refusal.map(|refusal| refusal.to_string()),
-            remark: match (store.twin_ms(), store.copied_ms()) {
-                (Some(_), _) => Some("another node signs with the key of this one; stop one of them"),
-                (None, Some(_)) => Some(
-                    "the store is a copy, so the node decides on no proposals; see: bizra restore --help",
-                ),
-                (None, None) => store.clock_fault().map(ClockFault::as_str),
-            },
+            remark: store_remark(&store),
         })
     });
     metrics
+}
+
+/// The most urgent thing about the store that makes a working node `degraded`.
+fn store_remark(store: &Store) -> Option<String> {
+    if let Some(loss) = store.loss() {
+        return Some(format!(
+            "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"
+        ));
+    }
+    let remark = match (store.twin_ms(), store.copied_ms()) {
+        (Some(_), _) => "another node signs with the key of this one; stop one of them",
+        (None, Some(_)) => {
+            "the store is a copy, so the node decides on no proposals, and lacks later revocations of API keys; see: bizra restore --help"
+        }
+        (None, None) => ClockFault::as_str(store.clock_fault()?),
+    };
+    Some(remark.to_owned())
 }

@@ -151,6 +151,9 @@ impl Actor for EnvelopeActor {
             EnvelopeMsg::Log { page, reply } => context.spawn(async move {
                 reply.send(service.log(page).await);
             }),
+            EnvelopeMsg::Erase { erasure, reply } => context.spawn(async move {
+                reply.send(service.store.erase(erasure).await.map_err(write_failed));
+            }),
             EnvelopeMsg::Checkpoint { reply } => context.spawn(async move {
                 reply.send(service.checkpoint(deadline).await);
             }),
@@ -184,19 +187,22 @@ impl EnvelopeService {
         let unsigned = compute(is_large, move || draft.prepare(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
         let (head, id) = (sealed.head, sealed.head.id);
-        let debit = bill.as_ref().map(|bill| bill.debit.clone());
-        let appended = self.store.append_envelope(head, entry, sealed.to_bytes(), debit).await;
-        match appended.map_err(|error| match error {
-            StoreError::DiskFull { .. } => SealError::Full(error.to_string()),
-            _ => unavailable(error),
-        })? {
+        let attribution = bill.as_ref().map(|bill| bill.attribution());
+        let appended =
+            self.store.append_envelope(head, entry, sealed.to_bytes(), attribution).await;
+        match appended.map_err(write_failed)? {
             Appended::New => {
                 bill.inspect(|bill| bill.paid());
                 Ok(sealed)
             }
             Appended::Existing(bytes) => {
-                let logged = bytes.map(|bytes| read_logged(id, &bytes)).transpose()?;
-                let logged = logged.filter(|logged| logged.is_of_the_draft_of(&sealed));
+                let logged = match bytes {
+                    Some(bytes) => {
+                        Some(read_logged(id, &bytes)?).filter(|it| it.is_of_the_draft_of(&sealed))
+                    }
+                    // Only its head is stored.
+                    None => self.find(id).await?.filter(|it| it.head == head).map(|_| sealed),
+                };
                 logged.ok_or_else(|| SealError::Invalid(format!("id {id} names another envelope")))
             }
         }
@@ -406,10 +412,12 @@ impl EnvelopeService {
     }
 
     async fn find(&self, id: EnvelopeId) -> Result<Option<LoggedEnvelope>, SealError> {
-        let find = move |store: &Store| Ok((store.find_head(id)?, store.find_envelope(id)?));
-        let (head, bytes) = self.store.run_blocking(find).await.map_err(unavailable)?;
+        let find = move |store: &Store| {
+            Ok((store.find_head(id)?, store.find_envelope(id)?, store.envelope_owner(id)?))
+        };
+        let (head, bytes, owner) = self.store.run_blocking(find).await.map_err(unavailable)?;
         let envelope = bytes.map(|bytes| read_logged(id, &bytes)).transpose()?;
-        Ok(head.map(|head| LoggedEnvelope { head, envelope }))
+        Ok(head.map(|head| LoggedEnvelope { head, envelope, owner }))
     }
 
     async fn checkpoint(&self, deadline: Deadline) -> Result<SignedCheckpoint, SealError> {
@@ -455,6 +463,13 @@ impl EnvelopeService {
 fn read_logged(id: EnvelopeId, bytes: &[u8]) -> Result<SealedEnvelope, SealError> {
     let damaged = |error| SealError::Unavailable(format!("log entry {id} is damaged: {error}"));
     SealedEnvelope::from_trusted_bytes(bytes).map_err(damaged)
+}
+
+fn write_failed(error: StoreError) -> SealError {
+    match error {
+        StoreError::DiskFull { .. } => SealError::Full(error.to_string()),
+        _ => unavailable(error),
+    }
 }
 
 fn unavailable(error: impl std::fmt::Display) -> SealError {

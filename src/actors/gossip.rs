@@ -128,6 +128,13 @@ impl Actor for GossipActor {
             GossipMsg::Remove { node_id, reply } => context.spawn(async move {
                 reply.send(federation.remove(node_id).await);
             }),
+            GossipMsg::ForgetEvidence { reply } => context.spawn(async move {
+                let forgotten = federation.change(|kept| {
+                    kept.checks.values_mut().for_each(|record| record.evidence = None);
+                    Ok(())
+                });
+                reply.send(forgotten.await);
+            }),
             GossipMsg::Forgive { node_id, reply } => context.spawn(async move {
                 reply.send(federation.forgive(node_id).await);
             }),

@@ -62,9 +62,12 @@ impl Actor for LedgerActor {
             LedgerMsg::CreateKey { name, terms, reply } => {
                 context.spawn(async move { reply.send(ledger.create(name, terms).await) })
             }
-            LedgerMsg::ChangeKey { name, terms, reply } => {
-                context.spawn(async move { reply.send(ledger.change(&name, terms).await) })
-            }
+            LedgerMsg::ChangeKey { name, terms, reply } => context.spawn(async move {
+                reply.send(ledger.change(&name, |key| key.terms = terms).await)
+            }),
+            LedgerMsg::ConfirmKey { name, reply } => context.spawn(async move {
+                reply.send(ledger.change(&name, |key| key.is_suspended = false).await)
+            }),
             LedgerMsg::RevokeKey { name, reply } => {
                 context.spawn(async move { reply.send(ledger.revoke(&name).await) })
             }
@@ -94,15 +97,25 @@ impl LedgerActor {
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
         let _changing = self.changing.lock().await;
         let key = self
-            .keep(AccessKey { name, digest: domain_separated_digest(secret.as_bytes()), terms })
+            .keep(AccessKey {
+                name,
+                digest: domain_separated_digest(secret.as_bytes()),
+                terms,
+                is_suspended: false,
+            })
             .await?;
         Ok(MadeKey { secret: key.terms.member.is_none().then_some(secret), key })
     }
 
-    async fn change(&self, name: &str, terms: KeyTerms) -> Result<KeyStatus, LedgerError> {
+    async fn change(
+        &self,
+        name: &str,
+        edit: impl FnOnce(&mut AccessKey),
+    ) -> Result<KeyStatus, LedgerError> {
         let _changing = self.changing.lock().await;
-        let key = self.accounts.budgets().key(name)?.clone();
-        self.keep(AccessKey { terms, ..key }).await
+        let mut key = self.accounts.budgets().key(name)?.clone();
+        edit(&mut key);
+        self.keep(key).await
     }
 
     async fn keep(&self, key: AccessKey) -> Result<KeyStatus, LedgerError> {
@@ -117,9 +130,7 @@ impl LedgerActor {
     async fn revoke(&self, name: &str) -> Result<KeyStatus, LedgerError> {
         let _changing = self.changing.lock().await;
         let key = self.accounts.budgets().key(name)?.clone();
-        let mut batch = RowBatch::default();
-        batch.remove(RowTable::Keys, name);
-        self.store.write_rows(batch).await.map_err(unavailable)?;
+        self.store.revoke_key(&key).await.map_err(unavailable)?;
         self.accounts.budgets().remove(&key);
         self.meter.forget(&key.account());
         Ok(self.accounts.status(key))

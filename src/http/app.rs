@@ -10,11 +10,13 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use bizra_domain::embedding::Embed;
 use bizra_domain::rate::ClientAddr;
+use hyper::HeaderMap;
+use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::http::auth::{Auth, Class};
+use crate::http::auth::{Auth, Class, api_key};
 use crate::http::docs::ApiDocument;
 use crate::http::error::ApiError;
 use crate::http::health::HealthCache;
@@ -86,6 +88,45 @@ impl App {
             health_cache: HealthCache::default(),
             metrics_text: LastScrape::default(),
         }))
+    }
+
+    /// Whether this caller may use an endpoint of this class; wrong tokens are counted.
+    ///
+    /// # Errors
+    /// 401 without the token where it is needed, 429 after too many wrong ones.
+    pub(super) fn authorize(
+        &self,
+        class: Class,
+        peer: Option<PeerAddr>,
+        headers: &HeaderMap,
+    ) -> Result<(), ApiError> {
+        // Where none is needed none is looked at: clients of OpenAI's interface always send a key. The right one
+        // counts whoever gave wrong ones before: all callers behind a proxy may be one client, and nobody guesses
+        // 32 random bytes.
+        let checked = self.auth.check(class, peer, headers);
+        if checked.is_err() && headers.contains_key(AUTHORIZATION) {
+            self.0.limiter.count_bad_token(peer, headers)?;
+        }
+        checked
+    }
+
+    /// The client that these credentials stand for: a key holder, the owner by its address, or else
+    /// [`ClientAddr::Anonymous`].
+    ///
+    /// # Errors
+    /// 401 for a key that does not work.
+    pub(super) fn identify(
+        &self,
+        peer: Option<PeerAddr>,
+        headers: &HeaderMap,
+    ) -> Result<ClientAddr, ApiError> {
+        Ok(match api_key(headers) {
+            Some(secret) => self.handles.accounts.identify(secret)?,
+            None if self.auth.check(Class::Privileged, peer, headers).is_err() => {
+                ClientAddr::Anonymous
+            }
+            None => peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.0.ip()).into(),
+        })
     }
 
     /// The contract, as it is served.
@@ -182,8 +223,7 @@ impl FromRequestParts<App> for ClientTimeout {
     }
 }
 
-/// Who sends this request, as one of the clients between whom work is shared. Callers of this
-/// machine are one client, and so is whoever comes through a proxy on it. Each API key is one.
+/// The sender of this request, as [`App::identify`] names it. Work is shared between such clients.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestClient(pub(super) ClientAddr);
 
@@ -191,15 +231,11 @@ impl FromRequestParts<App> for RequestClient {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &App) -> Result<Self, Infallible> {
-        if let Some(holder) = parts.extensions.get::<Self>() {
-            return Ok(*holder);
-        }
-        let peer = parts.extensions.get::<PeerAddr>().map(|peer| peer.0.ip());
-        Ok(Self(peer.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST)).into()))
+        Ok(parts.extensions.get::<Self>().copied().unwrap_or(Self(ClientAddr::Anonymous)))
     }
 }
 
-/// Whether the caller may read what is wrong inside the node: it is on this machine or has the token.
+/// Whether the caller may read what is wrong inside the node: it has the token, or is on this machine and shows no key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MayKnow(pub(super) bool);
 
@@ -208,6 +244,7 @@ impl FromRequestParts<App> for MayKnow {
 
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Self, Infallible> {
         let peer = parts.extensions.get::<PeerAddr>().copied();
-        Ok(Self(app.authorize(Class::Read, peer, &parts.headers).is_ok()))
+        let has_key = api_key(&parts.headers).is_some();
+        Ok(Self(!has_key && app.authorize(Class::Read, peer, &parts.headers).is_ok()))
     }
 }

@@ -42,18 +42,24 @@ pub(super) fn call(
     }
 }
 
+/// Method and route of the revocation of a key, which a full disk must not prevent.
+const REVOCATION: (&str, &str) = ("DELETE", "/api/v1/keys/{name}");
+
 /// Records the call. It may take effect when this returns, and must not if it fails.
 ///
 /// # Errors
 /// 503 when the call cannot be put on record.
 pub(super) async fn record(app: &App, call: Call) -> Result<(), ApiError> {
-    let refused = |inner: String| {
-        let error = "the audit record cannot be written, so nothing privileged is done";
-        ApiError::unavailable("AUDIT_UNAVAILABLE", error).with_log_reason(inner)
+    let is_revocation = (call.method.as_str(), call.route.as_str()) == REVOCATION;
+    let reason = match app.handles.audit.record(Deadline::after(RECORD_WAIT), call).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(error) => error.to_string(),
     };
-    match app.handles.audit.record(Deadline::after(RECORD_WAIT), call).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(refused(error.to_string())),
-        Err(error) => Err(refused(error.to_string())),
+    if is_revocation {
+        tracing::warn!(reason, "a key is revoked without an audit record");
+        return Ok(());
     }
+    let error = "the audit record cannot be written, so nothing privileged is done";
+    Err(ApiError::unavailable("AUDIT_UNAVAILABLE", error).with_log_reason(reason))
 }

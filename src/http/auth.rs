@@ -9,6 +9,7 @@ use bizra_domain::ledger::KEY_PREFIX;
 use hyper::header::{AUTHORIZATION, HeaderName};
 use hyper::{HeaderMap, StatusCode};
 use subtle::ConstantTimeEq;
+use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::http::error::ApiError;
@@ -63,12 +64,19 @@ pub struct Auth {
     token: Arc<ArcSwap<BearerToken>>,
     /// Held while the token is replaced, so that the last one on disk is the one that counts.
     replacing: Arc<Mutex<()>>,
+    /// Signals that a token or a key has stopped working.
+    changes: watch::Sender<()>,
 }
 
 impl Auth {
     /// From its parts.
     pub fn new(mode: AuthMode, token: BearerToken) -> Self {
-        Self { mode, token: Arc::new(ArcSwap::from_pointee(token)), replacing: Arc::default() }
+        Self {
+            mode,
+            token: Arc::new(ArcSwap::from_pointee(token)),
+            replacing: Arc::default(),
+            changes: watch::Sender::new(()),
+        }
     }
 
     /// Whether this caller may use an endpoint of this class.
@@ -129,7 +137,18 @@ impl Auth {
     pub fn replace_token<E>(&self, make: impl FnOnce() -> Result<BearerToken, E>) -> Result<(), E> {
         let _replacing = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
         self.token.store(Arc::new(make()?));
+        self.note_change();
         Ok(())
+    }
+
+    /// Makes open WebSockets check their credentials again.
+    pub(super) fn note_change(&self) {
+        self.changes.send_replace(());
+    }
+
+    /// Wakes at each [`note_change`](Self::note_change).
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
     }
 
     fn is_token_needed(&self, class: Class, is_local: bool) -> bool {

@@ -6,10 +6,12 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use bizra_domain::ledger::key_account;
+use bizra_domain::rate::ClientAddr;
 use bizra_os::clock;
 use bizra_proof::attestation::Statement;
 use bizra_proof::bytes::from_hex;
-use bizra_proof::envelope::log::PAGE_MAX;
+use bizra_proof::envelope::log::{Erasure, PAGE_MAX};
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, Parent, TTL_S_MAX,
 };
@@ -17,12 +19,12 @@ use bizra_proof::id::NodeId;
 use bizra_proof::identity::KeyUse;
 use bizra_proof::json::JsonProblem;
 use bizra_proof::reject::RejectCode;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::audit;
 use crate::http::body::{self, Body, RawBody};
 use crate::http::error::{ApiError, invalid_hex};
@@ -54,6 +56,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             TimeLimit::Request,
             [routes!(create), routes!(log)],
         ),
+        // Rewriting a large store takes as long as a long answer.
+        group(Class::Privileged, RateLimit::Privileged, TimeLimit::Generate, [routes!(erase)]),
     ]
 }
 
@@ -223,9 +227,9 @@ pub(super) async fn verify(
 /// Finds an envelope in the log.
 ///
 /// Says whether this node made it, when, and under which constitution. `envelope` is null when it was
-/// removed for its age or for want of room (`store.log_days_max`, `store.log_bytes_max`); its hashes
+/// erased, pruned (`store.log_days_max`, `store.log_bytes_max`) or not stored (`store.keep_answer_text`); its hashes
 /// stay. The id of an answer finds its proof as well: `chatcmpl-...`, `resp_...` or `msg_...`, as clients
-/// of other interfaces know it.
+/// of other interfaces know it. A key finds only its own envelopes.
 #[utoipa::path(
     get,
     path = "/api/v1/pci/envelope/{id}",
@@ -240,16 +244,18 @@ pub(super) async fn verify(
 pub(super) async fn find(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
     id: Result<Path<String>, PathRejection>,
     query: Result<Query<FormatQuery>, QueryRejection>,
     headers: hyper::HeaderMap,
 ) -> Result<Response, ApiError> {
     let accepted = headers.get(hyper::header::ACCEPT).and_then(|value| value.to_str().ok());
     if query?.format.is_some() || accepted.is_some_and(|it| it.starts_with(DSSE)) {
-        let attestation = attest(State(app), RequestDeadline(deadline), id).await?;
+        let attestation =
+            attest(State(app), RequestDeadline(deadline), RequestClient(client), id).await?;
         return Ok(([(CONTENT_TYPE, DSSE)], attestation).into_response());
     }
-    let logged = logged(&app, deadline, id).await?;
+    let logged = logged(&app, deadline, client, id).await?;
     let mut answer = logged.head.to_json();
     if let Some(fields) = answer.as_object_mut() {
         fields.insert("issued".into(), Value::Bool(true));
@@ -293,11 +299,12 @@ enum ExportFormat {
 pub(super) async fn attest(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<Value>, ApiError> {
-    let logged = logged(&app, deadline, id).await?;
+    let logged = logged(&app, deadline, client, id).await?;
     let sealed = logged.envelope.ok_or_else(|| {
-        let error = "the envelope was removed for its age or for want of room; its hashes are kept";
+        let error = "the envelope was erased, pruned or never stored; its hashes are kept";
         ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_REMOVED", error)
     })?;
     let statement =
@@ -324,22 +331,27 @@ pub(super) async fn attest(
 pub(super) async fn prove(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
-    let id = id_in_path(id)?;
+    let id = logged(&app, deadline, client, id).await?.head.id;
     let proof = app.handles.envelope.prove(deadline, id).await??;
     let proof = proof.ok_or_else(|| unknown(id))?;
     Ok(([(CONTENT_TYPE, TEXT)], proof.to_string()).into_response())
 }
 
-/// What the log has of the envelope of this id, or of the answer with this id.
+/// What the log has of the envelope of this id, or of the answer with this id. Another user's is unknown.
 async fn logged(
     app: &App,
     deadline: Deadline,
+    client: ClientAddr,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<LoggedEnvelope, ApiError> {
     let id = id_in_path(id)?;
-    app.handles.envelope.find(deadline, id).await??.ok_or_else(|| unknown(id))
+    let logged = app.handles.envelope.find(deadline, id).await??;
+    let may_read =
+        |it: &LoggedEnvelope| app.handles.accounts.budgets().may_read(client, it.owner.as_deref());
+    logged.filter(may_read).ok_or_else(|| unknown(id))
 }
 
 fn id_in_path(id: Result<Path<String>, PathRejection>) -> Result<EnvelopeId, ApiError> {
@@ -348,8 +360,75 @@ fn id_in_path(id: Result<Path<String>, PathRejection>) -> Result<EnvelopeId, Api
 }
 
 fn unknown(id: EnvelopeId) -> ApiError {
-    let error = format!("this node made no envelope {id}");
+    let error = format!(
+        "this node made no envelope {id} for this caller; the node's token finds those of all"
+    );
     ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_UNKNOWN", error)
+}
+
+/// The envelopes to erase. Give exactly one field.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({ "key": "alice" })))]
+pub(super) struct EraseRequest {
+    /// Ids of envelopes or of answers.
+    ids: Option<Vec<String>>,
+    /// Name of an API key, also of a revoked one: all its answers.
+    key: Option<String>,
+    /// True for every envelope.
+    all: Option<bool>,
+}
+
+/// The result of an erasure.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Erased {
+    /// Envelopes that were stored and no longer are.
+    erased: u64,
+}
+
+/// Erases envelopes.
+///
+/// Afterwards their text is in no file of the store. Their hashes stay, so the transparency log and copies that
+/// clients hold remain valid. The store is rewritten, which takes as much free space as it has data.
+#[utoipa::path(
+    post,
+    path = "/api/v1/pci/envelopes/erase",
+    request_body = EraseRequest,
+    responses(
+        (status = 200, body = Erased),
+        (status = 404, description = "This node made no such envelope; nothing was erased."),
+        (status = 507, description = "There is too little room on the disk to rewrite the store (`DISK_FULL`)."),
+    ),
+)]
+pub(super) async fn erase(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
+    Body(request): Body<EraseRequest>,
+) -> Result<Json<Erased>, ApiError> {
+    let erasure = match (request.ids, request.key, request.all) {
+        (Some(texts), None, None) => {
+            let mut ids = Vec::new();
+            for text in texts {
+                ids.push(logged(&app, deadline, client, Ok(Path(text))).await?.head.id);
+            }
+            Erasure::Ids(ids)
+        }
+        (None, Some(name), None) => {
+            let known = app.handles.accounts.budgets().key(&name).map(|key| key.account());
+            Erasure::Owner(known.unwrap_or_else(|_| key_account(&name)))
+        }
+        (None, None, Some(true)) => Erasure::All,
+        _ => {
+            return Err(ApiError::invalid(
+                "INVALID_FIELD",
+                "give exactly one of: ids, key, all (true)",
+            ));
+        }
+    };
+    // First, so that the rewrite covers them: they are copies of answers that members gave.
+    app.handles.gossip.forget_evidence(deadline).await??;
+    Ok(Json(Erased { erased: app.handles.envelope.erase(deadline, erasure).await?? }))
 }
 
 /// What may be asked of `GET /pci/envelopes`.

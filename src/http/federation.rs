@@ -10,6 +10,7 @@ use bizra_domain::federation::{
     ProposalId, ProposalOutcome, ProposalRange, RecordedProposal, elevation_min,
 };
 use bizra_domain::gossip::{FederationError, GossipMode, NearbyNode, Peer};
+use bizra_domain::rate::ClientAddr;
 use bizra_proof::envelope::timestamp_text;
 use bizra_proof::id::NodeId;
 use hyper::StatusCode;
@@ -18,7 +19,7 @@ use serde_json::{Map, Value, json};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
-use crate::http::app::{App, RequestDeadline};
+use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::{Body, OptionalBody};
 use crate::http::error::{ApiError, invalid_hex};
 use crate::http::openapi::forms::{EmbeddingNumber, NodeIdHex, ProposalIdText, ProposalStatusName};
@@ -108,6 +109,7 @@ pub(super) struct FederationStatus {
 pub(super) async fn status(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
 ) -> Result<Json<FederationStatus>, ApiError> {
     let (view, decisions, active, patterns) = tokio::join!(
         app.handles.gossip.view(deadline),
@@ -126,7 +128,7 @@ pub(super) async fn status(
         gossip_port: view.port,
         peers: view.peers.len(),
         peer_count: view.peers.len(),
-        peer_list: view.peers,
+        peer_list: visible_to(client, view.peers),
         nearby: view.nearby,
         gossip_round: view.round,
         refused_messages: view.refused,
@@ -153,9 +155,18 @@ pub(super) struct Peers {
 pub(super) async fn peers(
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
+    RequestClient(client): RequestClient,
 ) -> Result<Json<Peers>, ApiError> {
     let view = app.handles.gossip.view(deadline).await?;
-    Ok(Json(Peers { peers: view.peers }))
+    Ok(Json(Peers { peers: visible_to(client, view.peers) }))
+}
+
+/// Evidence is some user's answer, so it takes the token.
+fn visible_to(client: ClientAddr, mut peers: Vec<Peer>) -> Vec<Peer> {
+    if client == ClientAddr::Anonymous {
+        peers.iter_mut().for_each(|peer| peer.evidence = None);
+    }
+    peers
 }
 
 /// Whom an invitation admits.

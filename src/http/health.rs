@@ -164,12 +164,12 @@ impl HealthSnapshot {
         // Nothing can be answered that cannot be sealed.
         let (mut refusal, mut remark) = (None, None);
         if let Some(store) = app.metrics.store() {
-            condition = condition.max(match (&store.refusal, store.remark) {
+            condition = condition.max(match (&store.refusal, &store.remark) {
                 (Some(_), _) if !store.is_writable => HealthCondition::Unhealthy,
                 (None, None) => HealthCondition::Healthy,
                 _ => HealthCondition::Degraded,
             });
-            (refusal, remark) = (store.refusal, store.remark.map(str::to_owned));
+            (refusal, remark) = (store.refusal, store.remark);
         }
         let refusal = lost.or(refusal).or(inference.remark.clone().filter(|_| !is_inference_ready));
         let reason = refusal.clone().or(remark).or(inference.remark);

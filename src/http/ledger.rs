@@ -28,7 +28,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             Class::Privileged,
             RateLimit::Privileged,
             TimeLimit::Request,
-            [routes!(create, revoke), routes!(change)],
+            [routes!(create, revoke), routes!(change), routes!(confirm)],
         ),
     ]
 }
@@ -114,7 +114,26 @@ async fn change(
     Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, terms).await??))
 }
 
+/// Confirms an API key that came from a backup.
+///
+/// Such keys are suspended, because they may have been revoked after the backup was made.
+#[utoipa::path(
+    post,
+    path = "/api/v1/keys/{name}/confirm",
+    params(KeyPath),
+    responses((status = 200, body = KeyStatus), (status = 404, description = "There is no such key.")),
+)]
+async fn confirm(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    path: Result<Path<KeyPath>, PathRejection>,
+) -> Result<Json<KeyStatus>, ApiError> {
+    Ok(Json(app.handles.ledger.confirm_key(deadline, path?.0.name).await??))
+}
+
 /// Revokes an API key.
+///
+/// Its WebSockets are closed. This works on a full disk too.
 #[utoipa::path(
     delete,
     path = "/api/v1/keys/{name}",
@@ -126,7 +145,9 @@ async fn revoke(
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<KeyPath>, PathRejection>,
 ) -> Result<Json<KeyStatus>, ApiError> {
-    Ok(Json(app.handles.ledger.revoke_key(deadline, path?.0.name).await??))
+    let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
+    app.auth.note_change();
+    Ok(Json(revoked))
 }
 
 /// Which time.
@@ -191,7 +212,7 @@ impl From<Denial> for ApiError {
     fn from(denial: Denial) -> Self {
         let (code, text) = (denial.code(), denial.to_string());
         match denial {
-            Denial::Key => Self::new(StatusCode::UNAUTHORIZED, code, text),
+            Denial::Key | Denial::Suspended => Self::new(StatusCode::UNAUTHORIZED, code, text),
             Denial::Model(_) => Self::forbidden(code, text).with_details("$.model"),
             Denial::Reserved => Self::too_many(code, text, Self::SOON),
             Denial::Rate(wait) | Denial::Spent { wait, .. } => {

@@ -9,11 +9,9 @@ use std::time::Duration;
 
 use bizra_domain::rate::{BucketRule, Buckets, ClientAddr};
 use hyper::HeaderMap;
-use hyper::header::AUTHORIZATION;
 use tokio::time::Instant;
 
-use crate::http::app::App;
-use crate::http::auth::{Class, Locality, locality};
+use crate::http::auth::{Locality, locality};
 use crate::http::error::ApiError;
 use crate::http::server::PeerAddr;
 
@@ -127,7 +125,11 @@ impl Limiter {
     ///
     /// # Errors
     /// 429 after too many.
-    fn count_bad_token(&self, peer: Option<PeerAddr>, headers: &HeaderMap) -> Result<(), ApiError> {
+    pub(super) fn count_bad_token(
+        &self,
+        peer: Option<PeerAddr>,
+        headers: &HeaderMap,
+    ) -> Result<(), ApiError> {
         let error = "this client gave too many wrong tokens";
         self.count(peer, headers, |buckets, client, now_ns| buckets.take(client, BAD_TOKEN, now_ns))
             .map_err(|wait| ApiError::too_many("TOO_MANY_BAD_TOKENS", error, wait))
@@ -147,27 +149,5 @@ impl Limiter {
         let now_ns = u64::try_from(self.0.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut buckets = self.0.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         act(&mut buckets, client, now_ns)
-    }
-}
-
-impl App {
-    /// Whether this caller may use an endpoint of this class; wrong tokens are counted.
-    ///
-    /// # Errors
-    /// 401 without the token where it is needed, 429 after too many wrong ones.
-    pub(super) fn authorize(
-        &self,
-        class: Class,
-        peer: Option<PeerAddr>,
-        headers: &HeaderMap,
-    ) -> Result<(), ApiError> {
-        // Where none is needed none is looked at: clients of OpenAI's interface always send a key. The right one
-        // counts whoever gave wrong ones before: all callers behind a proxy may be one client, and nobody guesses
-        // 32 random bytes.
-        let checked = self.auth.check(class, peer, headers);
-        if checked.is_err() && headers.contains_key(AUTHORIZATION) {
-            self.limiter().count_bad_token(peer, headers)?;
-        }
-        checked
     }
 }

@@ -11,6 +11,7 @@ use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{Redirect, Response};
+use bizra_domain::rate::ClientAddr;
 use hyper::{Method, StatusCode, Uri};
 use tower_http::CompressionLevel;
 use tower_http::compression::predicate::SizeAbove;
@@ -20,7 +21,7 @@ use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
 use crate::http::app::{App, RequestClient, RequestDeadline};
 pub use crate::http::auth::Class;
-use crate::http::auth::{api_key, not_for_keys};
+use crate::http::auth::not_for_keys;
 use crate::http::error::ApiError;
 pub use crate::http::limits::TimeLimit;
 pub use crate::http::rate::RateLimit;
@@ -277,15 +278,14 @@ async fn enter(
 ) -> Result<Response, ApiError> {
     let peer = request.extensions().get::<PeerAddr>().copied();
     // Whoever shows a key is held to it, also where none is needed.
-    match api_key(request.headers()).filter(|_| class != Class::Open) {
-        None => app.authorize(class, peer, request.headers())?,
-        Some(secret) => {
-            let holder = app.handles.accounts.identify(secret)?;
-            if !is_for_keys {
-                return Err(not_for_keys());
-            }
-            request.extensions_mut().insert(RequestClient(holder));
+    if class != Class::Open {
+        let client = app.identify(peer, request.headers())?;
+        match client {
+            ClientAddr::Key(_) if !is_for_keys => return Err(not_for_keys()),
+            ClientAddr::Anonymous => app.authorize(class, peer, request.headers())?,
+            _ => {}
         }
+        request.extensions_mut().insert(RequestClient(client));
     }
     let answering = async {
         match class {

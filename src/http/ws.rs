@@ -15,7 +15,7 @@
 //!
 //! Any of them may be answered by `error` with `code` and `message`, and the socket stays open. It
 //! is closed with 1001 when the node goes down, 1002 or 1007 for what is not the protocol, 1008 for
-//! a client that does not read or is silent, 1009 for a message that is too large. Limits are in
+//! a client that does not read, is silent, or whose token or key has stopped working, 1009 for a message that is too large. Limits are in
 //! [`SocketLimits`](crate::http::limits::SocketLimits).
 //!
 //! A call is a request to the node's own router with the caller's address and token, so that

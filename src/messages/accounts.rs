@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::find_model;
-use bizra_domain::ledger::{AccessKey, Budgets, Demand, Denial, Posting, Reservation, Usage};
+use bizra_domain::ledger::{
+    ANONYMOUS, AccessKey, Attribution, Budgets, Demand, Denial, Posting, Reservation, Usage,
+};
 use bizra_domain::rate::ClientAddr;
 use bizra_os::clock;
 use tokio::sync::Notify;
@@ -67,7 +69,7 @@ impl Accounts {
     /// Who shows this key.
     ///
     /// # Errors
-    /// [`Denial::Key`].
+    /// [`Denial::Key`] or [`Denial::Suspended`].
     pub fn identify(&self, secret: &[u8]) -> Result<ClientAddr, Denial> {
         self.budgets().identify(secret, clock::now_ms())
     }
@@ -78,6 +80,7 @@ impl Accounts {
         let (tokens_today, tokens_reserved) = self.budgets().spending(&key.account(), now_ms);
         KeyStatus {
             expired: key.terms.is_expired(now_ms),
+            suspended: key.is_suspended,
             name: key.name,
             terms: key.terms,
             tokens_today,
@@ -239,6 +242,13 @@ impl Bill {
     /// Has it charged unless another bill of the request is paid.
     pub fn owe(self) {
         self.hold.state().owed = Some(self.debit);
+    }
+
+    /// The charge and the owner of the answer's envelope.
+    pub fn attribution(&self) -> Attribution {
+        let owner =
+            if self.hold.client == ClientAddr::Anonymous { ANONYMOUS } else { &self.debit.account };
+        Attribution { owner: Some(owner.to_owned()), debit: self.debit.clone() }
     }
 
     /// Notes that it is on disk.

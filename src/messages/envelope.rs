@@ -1,5 +1,6 @@
 //! What the envelope actor can be asked: sealing, checking, the log and the replay window.
 
+use bizra_proof::envelope::log::Erasure;
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeHead, EnvelopeId, LogRange, LoggedEnvelope, SealError, SealedEnvelope,
     VerifyReport,
@@ -33,7 +34,9 @@ requests! {
         find => Find { id: EnvelopeId } -> Result<Option<LoggedEnvelope>, SealError>;
         /// Lists the envelopes that this node made, newest first.
         log => Log { page: LogRange } -> Result<Vec<EnvelopeHead>, SealError>;
-        /// Signs what the transparency log holds now.
+        /// Erases envelopes from every file of the store, and answers with their number. Their hashes stay.
+erase => Erase { erasure: Erasure } -> Result<u64, SealError>;
+/// Signs what the transparency log holds now.
         checkpoint => Checkpoint {} -> Result<SignedCheckpoint, SealError>;
         /// Reads a tile of the transparency log, or the entries that it has the hashes of; `None` if the log
         /// does not reach so far.

@@ -19,7 +19,9 @@ requests! {
         leave => Leave {} -> Result<(), FederationError>;
         /// Removes another member, which is then refused everywhere.
         remove => Remove { node_id: NodeId } -> Result<Peer, FederationError>, once;
-        /// Forgets what lowered the trust in a member, which is asked again.
+        /// Drops the answers that are kept as evidence against members.
+forget_evidence => ForgetEvidence {} -> Result<(), FederationError>;
+/// Forgets what lowered the trust in a member, which is asked again.
         forgive => Forgive { node_id: NodeId } -> Result<Peer, FederationError>;
     }
 }

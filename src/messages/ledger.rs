@@ -40,6 +40,8 @@ pub struct KeyStatus {
     pub terms: KeyTerms,
     /// Whether its time is over.
     pub expired: bool,
+    /// Whether it came from a backup and is refused until it is confirmed.
+    pub suspended: bool,
     /// Tokens that it has spent since midnight (UTC).
     pub tokens_today: u64,
     /// Tokens that its running requests may still take.
@@ -111,7 +113,9 @@ requests! {
         create_key => CreateKey { name: String, terms: KeyTerms } -> Result<MadeKey, LedgerError>, once;
         /// Replaces the terms of a key.
         change_key => ChangeKey { name: String, terms: KeyTerms } -> Result<KeyStatus, LedgerError>;
-        /// Revokes a key. What it used stays in the books.
+        /// Lets a key that came from a backup work again.
+confirm_key => ConfirmKey { name: String } -> Result<KeyStatus, LedgerError>;
+/// Revokes a key. What it used stays in the books.
         revoke_key => RevokeKey { name: String } -> Result<KeyStatus, LedgerError>, once;
         /// Every key.
         keys => Keys {} -> Vec<KeyStatus>;

@@ -35,7 +35,7 @@ pub struct StoreFigures {
     /// Why no envelope can be made at present.
     pub refusal: Option<String>,
     /// What else somebody should look at.
-    pub remark: Option<&'static str>,
+    pub remark: Option<String>,
 }
 
 type FigureSource<T> = OnceLock<Box<dyn Fn() -> T + Send + Sync>>;

@@ -18,7 +18,7 @@ pub struct DirectionLabel {
 /// Labels: why a WebSocket was closed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ClosedLabel {
-    /// `client`, `lost`, `protocol`, `too_large`, `slow_reader`, `silent` or `shutdown`.
+    /// `client`, `lost`, `protocol`, `too_large`, `slow_reader`, `silent`, `revoked` or `shutdown`.
     pub reason: &'static str,
 }
 

@@ -247,6 +247,18 @@ pub(super) enum EnvelopeCommand {
         #[arg(long)]
         proof: bool,
     },
+    /// Erase stored answers from the data directory; their hashes stay, and the transparency log stays valid
+    #[group(required = true, multiple = false)]
+    Erase {
+        /// Ids of envelopes (pci_...) or of answers (chatcmpl-..., resp_... or msg_...)
+        ids: Vec<String>,
+        /// All answers of this API key, also of a revoked one
+        #[arg(long, value_name = "NAME")]
+        key: Option<String>,
+        /// Every envelope
+        #[arg(long)]
+        all: bool,
+    },
     /// List what the node has made, newest first
     Log {
         /// Most entries, at most 1000

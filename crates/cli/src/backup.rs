@@ -1,14 +1,17 @@
 //! `bizra backup` and `bizra restore`: a data directory goes to another place and comes back.
 
-use std::fs::{self, DirBuilder, File};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Seek};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use bizra_domain::passphrase::Passphrase;
+use bizra_os::clock;
+use bizra_os::machine::free_bytes;
 use bizra_proof::audit::{ANCHOR_NAME, ARCHIVE_PREFIX, FILE_NAME};
-use bizra_store::keystore::Keystore;
+use bizra_store::keystore::{Keystore, encrypted_file};
 use bizra_store::lock::{DirLock, LockError};
-use bizra_store::{Store, repair, snapshot};
+use bizra_store::{ANCHOR_FILE, Store, repair, snapshot, snapshot_into};
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase;
 use clap::Args;
@@ -18,13 +21,15 @@ use crate::client::NodeTarget;
 use crate::commands::Say;
 use crate::show;
 
-const REMEDY: &str =
-    "name a file that holds it with --passphrase-file, or leave the keys out with --without-keys";
+const REMEDY: &str = "name a file that holds it with --passphrase-file, or make an unencrypted backup with --without-keys";
 
 /// Files of the node's own in a data directory.
 const STORE: &str = "node.redb";
 const KEYS: &str = "identities";
 const CONFIG: &str = "node.toml";
+
+/// Appended to the name of an encrypted file.
+const ENCRYPTED: &str = ".enc";
 
 /// Where a backup is copied to before its parts are put in place.
 const PARTS: &str = "restoring";
@@ -35,11 +40,12 @@ const TRIES: u32 = 10;
 /// What is in a backup, for the help.
 const CONTENTS: &str = "\
 In the folder:
-  node.redb      the store: envelopes, consumed nonces, proposals, patterns, preferences
-  identities/    the keys, always encrypted: with the passphrase of the keystore if it has one, otherwise
-                 with one that is asked for; --without-keys leaves them out
-  audit*         the record of privileged calls
-  node.toml      the configuration, if it is in the data directory
+  node.redb.enc  the store: envelopes with their answers, API keys, usage, proposals, patterns, preferences
+  node.toml.enc  the configuration with its upstream keys, if it is in the data directory
+  identities/    the signing keys; those of an encrypted keystore keep its passphrase
+  audit*         the record of privileged calls, not encrypted
+
+With --without-keys and no --passphrase-file nothing is encrypted.
 
 Not in it: models (they can be fetched again), the API token (a new one is made), the membership in a
 federation (join it again), and files elsewhere that the configuration names, such as a constitution or a
@@ -54,8 +60,8 @@ pub(super) struct BackupArgs {
     /// Leave the keys out; the node is then another unless they are kept elsewhere
     #[arg(long)]
     without_keys: bool,
-    /// A file with the passphrase for the keys in the backup [default: asked for on the terminal]
-    #[arg(long, value_name = "FILE", conflicts_with = "without_keys")]
+    /// A file with the passphrase that encrypts the backup [default: node.passphrase_file, or asked for]
+    #[arg(long, value_name = "FILE")]
     passphrase_file: Option<PathBuf>,
 }
 
@@ -65,8 +71,11 @@ pub(super) struct RestoreArgs {
     /// The folder that `bizra backup` made; the data directory must have no store and no keys yet
     #[arg(required_unless_present = "accept")]
     from: Option<PathBuf>,
+    /// A file with the passphrase of the backup [default: node.passphrase_file, or asked for]
+    #[arg(long, value_name = "FILE", requires = "from")]
+    passphrase_file: Option<PathBuf>,
     /// Say that the original runs no more. Until then the node decides on no proposals. Alone it says so of a
-    /// data directory that was restored or copied before
+    /// data directory that was restored or copied before, and accepts a loss of data that health reports
     #[arg(long)]
     accept: bool,
 }
@@ -77,7 +86,7 @@ pub(super) fn backup(
     target: &NodeTarget,
     say: &mut Say<'_>,
 ) -> Result<u8, CliError> {
-    let data_dir = target.config()?.node.data_dir;
+    let bizra_config::NodeConfig { data_dir, passphrase_file } = target.config()?.node;
     if !data_dir.join(STORE).exists() {
         let text =
             format!("there is no node's data in {}; name it with --data-dir", data_dir.display());
@@ -89,34 +98,72 @@ pub(super) fn backup(
         Err(LockError::Held { .. }) => None,
         Err(error) => return Err(error.into()),
     };
+    let file = args.passphrase_file.as_deref();
+    let passphrase = match file.or(passphrase_file.as_deref()) {
+        _ if args.without_keys && file.is_none() => None,
+        file => Some(passphrase::fresh(file, "passphrase for the backup", REMEDY)?),
+    };
+    let is_encrypted = passphrase.is_some();
     let made = DirBuilder::new().mode(0o700).create(&args.to);
     made.map_err(|error| CliError::Usage(format!("{}: {error}", args.to.display())))?;
-    let copied = copy_all(args, &data_dir, lock.is_some());
+    let copied = copy_all(args, &data_dir, lock.is_some(), passphrase);
     if copied.is_err() {
         // Half of it is worth nothing, and this error is the one to tell.
         let _ = fs::remove_dir_all(&args.to);
     }
     copied?;
-    let answer = json!({ "backup": args.to, "keys": !args.without_keys });
+    let answer =
+        json!({ "backup": args.to, "keys": !args.without_keys, "encrypted": is_encrypted });
     say.answer(&answer, show::fields)
 }
 
-fn copy_all(args: &BackupArgs, data_dir: &Path, is_alone: bool) -> Result<(), CliError> {
+fn copy_all(
+    args: &BackupArgs,
+    data_dir: &Path,
+    is_alone: bool,
+    passphrase: Option<Passphrase>,
+) -> Result<(), CliError> {
     if is_alone {
         repair(data_dir)?;
     }
-    if !args.without_keys {
-        let file = args.passphrase_file.as_deref();
-        let passphrase =
-            || passphrase::fresh(file, "passphrase for the keys in the backup", REMEDY);
-        Keystore::new(data_dir).copy_to(&args.to, passphrase)?;
+    let config = data_dir.join(CONFIG);
+    if let Some(passphrase) = passphrase {
+        // The plain copy never has a name, and stays off the backup's medium if there is room for it here.
+        let has_room = free_bytes(data_dir) > Some(2 * fs::metadata(data_dir.join(STORE))?.len());
+        let mut plain = tempfile::tempfile_in(if has_room { data_dir } else { &args.to })?;
+        snapshot_into(data_dir, plain.try_clone()?)?;
+        plain.rewind()?;
+        let encrypt = |from: File, name| {
+            write_new(&encrypted(&args.to, name), |to| {
+                encrypted_file::encrypt(from, to, &passphrase)
+            })
+        };
+        encrypt(plain, STORE)?;
+        if config.exists() {
+            encrypt(File::open(config)?, CONFIG)?;
+        }
+        if !args.without_keys {
+            Keystore::new(data_dir).copy_to(&args.to, || Ok::<_, CliError>(passphrase))?;
+        }
+    } else {
+        snapshot(data_dir, &args.to)?;
+        if config.exists() {
+            copy_file(data_dir, &args.to, CONFIG)?;
+        }
     }
-    snapshot(data_dir, &args.to)?;
     copy_audit(data_dir, &args.to)?;
-    if data_dir.join(CONFIG).exists() {
-        copy_file(data_dir, &args.to, CONFIG)?;
-    }
     Ok(File::open(&args.to)?.sync_all()?)
+}
+
+fn encrypted(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}{ENCRYPTED}"))
+}
+
+/// Creates a file (mode 0600), fills it and flushes it.
+fn write_new(path: &Path, fill: impl FnOnce(&File) -> io::Result<()>) -> io::Result<()> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    fill(&file)?;
+    file.sync_all()
 }
 
 /// The record of privileged calls. What says how long it is goes first, since the record only grows; and if a
@@ -165,10 +212,10 @@ pub(super) async fn restore(
     target: &NodeTarget,
     say: &mut Say<'_>,
 ) -> Result<u8, CliError> {
-    let data_dir = target.config()?.node.data_dir;
+    let bizra_config::NodeConfig { data_dir, passphrase_file } = target.config()?.node;
     let _lock = DirLock::acquire(&data_dir)?;
     if let Some(from) = &args.from {
-        put_back(from, &data_dir)?;
+        put_back(from, &data_dir, args.passphrase_file.as_deref().or(passphrase_file.as_deref()))?;
     }
     // Reads all of it the first time, and finds what is torn.
     let store = Store::open(&data_dir, 0)?;
@@ -176,8 +223,18 @@ pub(super) async fn restore(
         store.accept_copy().await?;
     }
     let owner = store.owner()?.map(|owner| owner.to_hex());
+    let budgets = store.budgets(clock::now_ms())?;
+    let suspended: Vec<_> =
+        budgets.keys().filter(|key| key.is_suspended).map(|key| &key.name).collect();
+    if !suspended.is_empty() && !say.is_json {
+        writeln!(
+            say.errors,
+            "API keys are suspended, since some may have been revoked after the backup. Start the node, then run for those that are still valid: bizra keys confirm NAME..."
+        )?;
+    }
     let answer = json!({
         "data_dir": data_dir,
+        "suspended_api_keys": suspended,
         "node_id": owner,
         "keys": data_dir.join(KEYS).exists(),
         "decides_on_proposals": store.copied_ms().is_none(),
@@ -186,8 +243,9 @@ pub(super) async fn restore(
     say.answer(&answer, show::fields)
 }
 
-fn put_back(from: &Path, data_dir: &Path) -> Result<(), CliError> {
-    if !from.join(STORE).is_file() {
+fn put_back(from: &Path, data_dir: &Path, passphrase_file: Option<&Path>) -> Result<(), CliError> {
+    let is_encrypted = encrypted(from, STORE).is_file();
+    if !is_encrypted && !from.join(STORE).is_file() {
         let text = format!("{} is no backup: it has no {STORE}", from.display());
         return Err(CliError::Usage(text));
     }
@@ -214,6 +272,24 @@ fn put_back(from: &Path, data_dir: &Path) -> Result<(), CliError> {
         [CONFIG, STORE].iter().filter(|name| from.join(name).exists()).map(|&it| it.into()),
     );
     names.iter().try_for_each(|name| copy_file(from, &parts, name))?;
+    if is_encrypted {
+        let passphrase = passphrase::known(
+            passphrase_file,
+            "passphrase of the backup",
+            "name a file that holds it with --passphrase-file",
+        )?;
+        for name in [CONFIG, STORE].into_iter().filter(|name| encrypted(from, name).exists()) {
+            let source = encrypted(from, name);
+            let decrypted = write_new(&parts.join(name), |to| {
+                encrypted_file::decrypt(File::open(&source)?, to, &passphrase)
+            });
+            decrypted.map_err(|error| {
+                let _ = fs::remove_dir_all(&parts);
+                CliError::Usage(format!("{}: {error}", source.display()))
+            })?;
+            names.push(name.to_owned());
+        }
+    }
     if from.join(KEYS).exists() {
         folder.create(parts.join(KEYS))?;
         for entry in fs::read_dir(from.join(KEYS))? {
@@ -225,6 +301,8 @@ fn put_back(from: &Path, data_dir: &Path) -> Result<(), CliError> {
         names.push(KEYS.to_owned());
     }
     File::open(&parts)?.sync_all()?;
+    // It describes the store that was moved away, against which the backup would look like a loss.
+    let _ = fs::remove_file(data_dir.join(ANCHOR_FILE));
     for name in &names {
         fs::rename(parts.join(name), data_dir.join(name))?;
         // In this order also after a power cut.

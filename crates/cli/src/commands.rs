@@ -204,6 +204,18 @@ async fn handle_envelope(
             // For other programs, so JSON also without --json.
             say.answer(&attestation, |attestation| printable::json(attestation, true))
         }
+        EnvelopeCommand::Erase { ids, key, all } => {
+            let body = object([
+                ("ids", (!ids.is_empty()).then(|| ids.into())),
+                ("key", key.map(Value::from)),
+                ("all", all.then_some(true.into())),
+            ]);
+            let erased = target
+                .client()?
+                .post_within(&["pci", "envelopes", "erase"], &body, ERASE_WAIT)
+                .await?;
+            say.answer(&erased, show::fields)
+        }
         EnvelopeCommand::Log { limit, since, after } => {
             let mut query = vec![("limit", limit.to_string())];
             query.extend(since.map(|since| ("since", since)));
@@ -213,6 +225,9 @@ async fn handle_envelope(
         }
     }
 }
+
+/// Limit for an erasure, which rewrites the whole store.
+const ERASE_WAIT: std::time::Duration = std::time::Duration::from_secs(3600);
 
 async fn health(client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
     match client.get(&["health"]).await {

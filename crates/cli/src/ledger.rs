@@ -39,6 +39,12 @@ pub(super) enum KeysCommand {
         #[command(flatten)]
         terms: TermsArgs,
     },
+    /// Let keys work again that are suspended because they came from a backup
+    Confirm {
+        /// Their names
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
     /// End a key at once; what it used stays in the books
     Revoke {
         /// Its name
@@ -163,16 +169,16 @@ pub(super) async fn keys(
                 terms["member"] = peer_id(&member, peers)?;
             }
             let made = client.post(&["keys", &name], &terms).await?;
+            if made["secret"].is_string() && client.key_for_answers().await == NONE {
+                writeln!(
+                    say.errors,
+                    "Programs on this machine need no key, so a key's limits do not bind its holder here. To require one, set auth.mode = \"token\" in node.toml (or BIZRA_AUTH__MODE=token) and restart the node."
+                )?;
+            }
             if made["secret"].is_null() || say.is_json {
                 return say.answer(&made, |made| show_keys(&json!([made["key"]])));
             }
             writeln!(say.errors, "Give this to the client as its API key. It is not shown again.")?;
-            if client.key_for_answers().await == NONE {
-                writeln!(
-                    say.errors,
-                    "Programs on this machine can still ask without any key; auth.mode = \"token\" ends that."
-                )?;
-            }
             say.answer(&made, |made| show::plain(&made["secret"]) + "\n")
         }
         KeysCommand::Show { name } => {
@@ -196,6 +202,13 @@ pub(super) async fn keys(
                 show_keys(&json!([key]))
             })
         }
+        KeysCommand::Confirm { names } => {
+            let mut keys = Vec::new();
+            for name in names {
+                keys.push(client.post(&["keys", &name, "confirm"], &json!({})).await?);
+            }
+            say.answer(&json!({ "keys": keys }), |all| show_keys(&all["keys"]))
+        }
         KeysCommand::Revoke { name } => {
             say.answer(&client.delete(&["keys", &name]).await?, |_| format!("{name} is revoked.\n"))
         }
@@ -213,8 +226,10 @@ fn show_keys(keys: &Value) -> String {
     let header =
         ["NAME", "TOKENS TODAY", "OF", "REQUESTS/MIN", "PRIORITY", "EXPIRES", "MODELS", "THEN"];
     let row = |key: &Value| {
-        let (terms, expired) = (&key["terms"], json!("expired"));
-        let expires = if key["expired"] == true { &expired } else { &terms["expires"] };
+        let terms = &key["terms"];
+        let state =
+            ["expired", "suspended"].into_iter().find(|state| key[state] == true).map(Value::from);
+        let expires = state.as_ref().unwrap_or(&terms["expires"]);
         let cells = [
             &key["name"],
             &key["tokens_today"],

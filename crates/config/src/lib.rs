@@ -279,6 +279,8 @@ pub struct StoreConfig {
     pub log_days_max: u32,
     /// Bytes that the log of envelopes may take; 0 is no limit.
     pub log_bytes_max: u64,
+    /// Whether envelopes are stored with their text. Without it only their hashes are.
+    pub keep_answer_text: bool,
 }
 
 impl StoreConfig {
@@ -297,7 +299,12 @@ impl Default for StoreConfig {
     /// What a full replay window, a transaction and the copy that the store keeps of each changed
     /// page take, many times over.
     fn default() -> Self {
-        Self { free_bytes_min: 256 << 20, log_days_max: 0, log_bytes_max: 0 }
+        Self {
+            free_bytes_min: 256 << 20,
+            log_days_max: 0,
+            log_bytes_max: 0,
+            keep_answer_text: true,
+        }
     }
 }
 

@@ -95,7 +95,7 @@ pub struct Peer {
     pub checked_answers: u64,
     /// Those that are not.
     pub foreign_answers: u64,
-    /// The envelope of the last one of these, which that member signed.
+    /// The envelope of the last one of these, which that member signed; null without the token.
     #[schema(required, value_type = Option<Object>)]
     pub evidence: Option<Value>,
     /// How far its clock is ahead of this node's, in milliseconds.

@@ -10,13 +10,16 @@ use std::ops::{Add, AddAssign, Neg};
 
 use bizra_proof::id::NodeId;
 pub use budget::{Budgets, Demand, Denial, Reservation};
-pub use key::{AccessKey, KEY_PREFIX, KEYS_MAX, KeyError, KeyTerms};
+pub use key::{AccessKey, KEY_PREFIX, KEYS_MAX, KeyError, KeyTerms, key_account};
 pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// The account of whoever asks without a key.
 pub const OWNER: &str = "owner";
+/// Owner of the envelopes of local callers without token or key. Their usage is booked to [`OWNER`].
+pub const ANONYMOUS: &str = "anonymous";
+
 /// The account that is credited with all work.
 pub const SUPPLY: &str = "supply";
 /// This machine, with its model servers.
@@ -126,6 +129,16 @@ pub struct Posting {
     pub model: String,
     /// How much.
     pub usage: Usage,
+}
+
+/// The account behind an answer, stored together with its envelope.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attribution {
+    /// The charge for the answer.
+    #[serde(flatten)]
+    pub debit: Posting,
+    /// The account that may read the envelope, or [`ANONYMOUS`]. `None` in records of earlier versions.
+    pub owner: Option<String>,
 }
 
 impl Posting {

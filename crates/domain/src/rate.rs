@@ -12,6 +12,8 @@ pub enum ClientAddr {
     V4(u32),
     /// The first 64 bits of an IPv6 address.
     V6(u64),
+    /// A program on this machine that shows neither the token nor a key.
+    Anonymous,
     /// Whoever shows an API key, from anywhere: the first half of its digest.
     Key([u8; 16]),
     /// Another member of the federation, by the key of its transport.

@@ -8,6 +8,7 @@
 use std::fs::Metadata;
 use std::mem::take;
 use std::os::unix::fs::MetadataExt;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 
@@ -20,11 +21,12 @@ use redb::{
 };
 use tracing::{error, warn};
 
+use super::anchor::Anchor;
 use super::copy::TableCopier;
 use super::replay::ReplayTables;
 use super::wal::WalRecord;
 use super::writer::Op;
-use super::{Medium, Store, StoreError, durable, log, unless_absent, wal};
+use super::{Medium, Store, StoreError, durable, ledger, log, unless_absent, wal};
 
 const ABOUT: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
 /// The version of the tables. Stores of the first version do not say it.
@@ -37,6 +39,9 @@ const PLACE: &str = "place";
 const BEGAN: &str = "began_ms";
 /// The same, for as long as nobody said that what it was copied from is gone.
 const COPIED: &str = "copied_ms";
+
+/// Description of data that was found missing, until the owner accepts the loss.
+const LOSS: &str = "loss";
 
 /// Which transparency log this is: 128 random bits in hex.
 const LOG: &str = "log";
@@ -58,6 +63,9 @@ pub(super) struct Place {
 }
 
 impl Place {
+    /// The place in a backup: no file has it, so wherever the backup is put, it is a copy.
+    pub(super) const BACKUP: Self = Self { inode: 0, born_ns: Some(1) };
+
     pub(super) fn of(metadata: &Metadata) -> Self {
         let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
         Self { inode: metadata.ino(), born_ns: born.map(|born| born.as_nanos()) }
@@ -89,6 +97,7 @@ pub(super) struct About {
     place: Option<Place>,
     pub(super) began_ms: Option<i64>,
     pub(super) copied_ms: Option<i64>,
+    pub(super) loss: Option<String>,
 }
 
 impl About {
@@ -110,6 +119,7 @@ impl About {
             place: text(PLACE)?.and_then(|text| Place::from_text(&text)),
             began_ms: text(BEGAN)?.and_then(|text| text.parse().ok()),
             copied_ms: text(COPIED)?.and_then(|text| text.parse().ok()),
+            loss: text(LOSS)?,
         })
     }
 }
@@ -129,7 +139,8 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About, Vec<WalRecord>),
         drop(db);
         db = (medium.open)(true)?;
     }
-    let mut unapplied = Vec::new();
+    let anchor = medium.data_dir.as_deref().and_then(Anchor::read);
+    let (mut unapplied, mut lost) = (Vec::new(), 0);
     match about.format {
         Some(format) if format > FORMAT_NOW => {
             return Err(format!(
@@ -140,20 +151,35 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About, Vec<WalRecord>),
         Some(FORMAT_NOW) => {
             let bytes = (medium.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
             let read = db.begin_read().map_err(|error| error.to_string())?;
-            unapplied = wal::unapplied(&read, &bytes).map_err(text)?;
+            (unapplied, lost) = wal::unapplied(&read, &bytes, anchor).map_err(text)?;
         }
         Some(3) => {}
         Some(2) => log::grow_tree(&db)?,
         _ => log::upgrade(&db)?,
     }
+    let loss = match anchor {
+        Some(Anchor { envelopes, .. }) if about.format.is_none() => Some(format!(
+            "node.redb was missing or replaced, and the store began anew: its API keys, usage and {envelopes} envelopes are gone"
+        )),
+        _ if lost > 0 => Some(format!(
+            "{lost} acknowledged envelopes and their usage are lost: node.wal was damaged or removed, or node.redb is an older copy"
+        )),
+        _ => None,
+    };
     if is_copy
+        || loss.is_some()
         || about.format != Some(FORMAT_NOW)
         || (about.place.is_none() && medium.place.is_some())
     {
         let mut drawn = [0; 16];
         getrandom::fill(&mut drawn).map_err(|error| error.to_string())?;
-        settle(&db, medium.place, is_copy, &to_hex(&drawn), &take(&mut unapplied)).map_err(text)?;
+        let is_restored = is_copy && about.place == Some(Place::BACKUP);
+        let opening = Opening { place: medium.place, is_copy, is_restored, loss };
+        settle(&db, opening, &to_hex(&drawn), &take(&mut unapplied)).map_err(text)?;
         about = About::read(&db).map_err(text)?;
+    }
+    if let Some(loss) = &about.loss {
+        error!("{loss}");
     }
     if about.copied_ms.is_some() {
         warn!(
@@ -164,24 +190,38 @@ pub(super) fn open(medium: &Medium) -> Result<(Database, About, Vec<WalRecord>),
     Ok((db, about, unapplied))
 }
 
+/// Findings at the opening of a store.
+struct Opening {
+    place: Option<Place>,
+    is_copy: bool,
+    /// Whether the copy was made by [`snapshot`](super::snapshot).
+    is_restored: bool,
+    loss: Option<String>,
+}
+
 /// Writes down what the store is from now on. `new_log` names its transparency log if it has no name, or
 /// that of another store.
 fn settle(
     db: &Database,
-    place: Option<Place>,
-    is_copy: bool,
+    Opening { place, is_copy, is_restored, loss }: Opening,
     new_log: &str,
     unapplied: &[WalRecord],
 ) -> Result<(), redb::Error> {
     let (write, now_ms) = (durable(db)?, clock::now_ms());
     // Under another name the log would not know them again.
     wal::apply(&write, unapplied)?;
+    if is_restored {
+        ledger::suspend_keys(&write)?;
+    }
     {
         let mut table = write.open_table(ABOUT)?;
         let is_new = table.get(BEGAN)?.is_none();
         table.insert(FORMAT, FORMAT_NOW.to_string().as_str())?;
         if let Some(place) = place {
             table.insert(PLACE, place.to_text().as_str())?;
+        }
+        if let Some(loss) = loss {
+            table.insert(LOSS, loss.as_str())?;
         }
         if is_new || is_copy {
             table.insert(BEGAN, now_ms.to_string().as_str())?;
@@ -206,10 +246,11 @@ pub(super) fn log(read: &ReadTransaction) -> Result<[u8; 16], redb::Error> {
 }
 
 pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
-    tables.copy(ABOUT)?;
-    // Wherever it is put, it is a copy.
-    let nowhere = Place { inode: 0, born_ns: Some(1) };
-    tables.write.open_table(ABOUT)?.insert(PLACE, nowhere.to_text().as_str())?;
+    tables.copy(ABOUT)
+}
+
+pub(super) fn set_place(write: &WriteTransaction, place: Place) -> Result<(), redb::Error> {
+    write.open_table(ABOUT)?.insert(PLACE, place.to_text().as_str())?;
     Ok(())
 }
 
@@ -228,6 +269,7 @@ impl<'t> AboutTable<'t> {
 
     pub(super) fn accept_copy(&mut self) -> Result<(), redb::Error> {
         self.0.remove(COPIED)?;
+        self.0.remove(LOSS)?;
         Ok(())
     }
 }
@@ -268,7 +310,13 @@ impl Store {
         Some(self.shared.copied_ms.load(Ordering::Acquire)).filter(|copied_ms| *copied_ms != 0)
     }
 
-    /// Takes the copy for the original: that one does not run any more, and what it decided is known.
+    /// Description of acknowledged data that was found missing, until [`Store::accept_copy`] is called.
+    pub fn loss(&self) -> Option<Arc<String>> {
+        self.shared.loss.load_full()
+    }
+
+    /// Takes the copy for the original: that one does not run any more, and what it decided is known. Also
+    /// accepts a [loss](Store::loss).
     /// Answers when that is on disk.
     ///
     /// # Errors
@@ -276,6 +324,7 @@ impl Store {
     pub async fn accept_copy(&self) -> Result<(), StoreError> {
         self.submit(Op::AcceptCopy).await?;
         self.shared.copied_ms.store(0, Ordering::Release);
+        self.shared.loss.store(None);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 use redb::{TableDefinition, WriteTransaction};
 
+use super::copy::TableCopier;
 use super::writer::{Op, WriteOutcome};
 use super::{Store, StoreError, unless_absent};
 
@@ -35,4 +36,8 @@ impl Store {
 pub(super) fn write(write: &WriteTransaction, state: &[u8]) -> Result<(), redb::Error> {
     write.open_table(FEDERATION)?.insert(STATE, state)?;
     Ok(())
+}
+
+pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(FEDERATION)
 }

@@ -28,6 +28,7 @@ use bizra_proof::identity::{IdentityInfo, NodeKey, is_label};
 use zeroize::Zeroizing;
 
 mod cipher;
+pub mod encrypted_file;
 mod error;
 mod files;
 pub mod protect;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bizra_domain::ledger::{
-    ALL_TIME, Budgets, DAYS_KEPT, LOCAL, OWNER, Posting, Usage, UsageReceipt, day_of,
+    ALL_TIME, AccessKey, Budgets, DAYS_KEPT, LOCAL, OWNER, Posting, Usage, UsageReceipt, day_of,
     member_account,
 };
 use bizra_proof::identity::PublicKey;
@@ -13,7 +13,7 @@ use redb::{ReadableTable, WriteTransaction};
 
 use super::rows::{end_of, parse};
 use super::writer::Op;
-use super::{RowBatch, RowTable, Store, StoreError, log, unless_absent};
+use super::{RowBatch, RowTable, Store, StoreError, log, revoked, unless_absent};
 
 fn day_key(day: u32) -> String {
     format!("day/{day:010}/")
@@ -58,6 +58,27 @@ pub(super) fn post(write: &WriteTransaction, debits: &[&Posting]) -> Result<(), 
     Ok(())
 }
 
+fn removal(keys: &[AccessKey]) -> RowBatch {
+    let mut batch = RowBatch::default();
+    keys.iter().for_each(|key| batch.remove(RowTable::Keys, &key.name));
+    batch
+}
+
+/// Suspends every key that has a secret.
+pub(super) fn suspend_keys(write: &WriteTransaction) -> Result<(), redb::Error> {
+    let mut batch = RowBatch::default();
+    for row in write.open_table(RowTable::Keys.definition())?.iter()? {
+        let (name, json) = row?;
+        let key: AccessKey = parse(name.value(), json.value())?;
+        batch.put(
+            RowTable::Keys,
+            name.value(),
+            &AccessKey { is_suspended: key.terms.member.is_none(), ..key },
+        );
+    }
+    batch.write(write)
+}
+
 impl Store {
     /// Books work that has no envelope. It is on its way when this returns, and on disk when the future ends.
     ///
@@ -73,7 +94,34 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn budgets(&self, now_ms: i64) -> Result<Budgets, StoreError> {
-        Ok(Budgets::new(self.rows(RowTable::Keys, "")?, &self.postings(day_of(now_ms))?, now_ms))
+        let mut keys = self.rows(RowTable::Keys, "")?;
+        if let Some(dir) = &self.shared.data_dir {
+            let revoked = revoked::extract(dir, &mut keys)
+                .map_err(|error| StoreError::Read(error.to_string()))?;
+            if !revoked.is_empty() && self.refusal().is_none() {
+                // They were revoked on a full disk. If this fails too, the next start tries again.
+                drop(self.enqueue(Op::Rows(removal(&revoked))));
+            }
+        }
+        Ok(Budgets::new(keys, &self.postings(day_of(now_ms))?, now_ms))
+    }
+
+    /// Removes a key. Answers when that is on disk, which needs no free space.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`], if `revoked-keys` cannot be written either.
+    pub async fn revoke_key(&self, key: &AccessKey) -> Result<(), StoreError> {
+        let (dir, revoked) = (self.shared.data_dir.clone(), key.clone());
+        let noted = tokio::task::spawn_blocking(move || {
+            dir.is_some_and(|dir| revoked::add(&dir, &revoked).is_ok())
+        });
+        let is_noted = noted.await.unwrap_or(false);
+        // A transaction that fails would leave the store unreadable until there is room.
+        if is_noted && self.refusal().is_some() {
+            return Ok(());
+        }
+        let removed = self.write_rows(removal(std::slice::from_ref(key))).await;
+        if is_noted { Ok(()) } else { removed }
     }
 
     /// The sums of one day.
@@ -89,7 +137,8 @@ impl Store {
         // Before the tables: what has left the log by then is in them.
         let mut ahead = Vec::new();
         for record in self.shared.unapplied().iter() {
-            let entries = record.debit.iter().filter(|it| day == it.day || day == ALL_TIME);
+            let debits = record.attribution.iter().map(|it| &it.debit);
+            let entries = debits.filter(|it| day == it.day || day == ALL_TIME);
             ahead.extend(entries.flat_map(Posting::entries).map(|it| (record.number, it)));
         }
         self.read(|read| {

@@ -17,17 +17,18 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use bizra_domain::ledger::Posting;
+use bizra_domain::ledger::Attribution;
 use bizra_os::clock;
 use bizra_os::machine::free_bytes;
+use bizra_proof::envelope::log::Erasure;
 use bizra_proof::envelope::{ClockFault, EnvelopeHead, EnvelopeId, LogRange, LogRetention};
 use bizra_proof::replay::Nonce;
 use bizra_proof::tlog::Hash;
@@ -40,6 +41,7 @@ use tokio::sync::oneshot;
 
 mod about;
 pub mod address_file;
+mod anchor;
 pub mod audit;
 mod chain;
 mod copy;
@@ -54,6 +56,7 @@ mod preferences;
 mod proposals;
 mod replay;
 mod reputations;
+mod revoked;
 mod rows;
 pub mod token_file;
 mod tree;
@@ -61,8 +64,9 @@ mod wal;
 mod writer;
 
 use about::Place;
+pub use anchor::FILE as ANCHOR_FILE;
 pub use chain::KeptChain;
-pub use copy::{repair, snapshot};
+pub use copy::{repair, snapshot, snapshot_into};
 pub use patterns::{LoadedPatterns, Mended, PatternBatch, Written};
 pub use proposals::ProposalKept;
 pub use rows::{RowBatch, RowTable};
@@ -124,6 +128,9 @@ pub enum StoreError {
         /// The floor.
         free_min: u64,
     },
+    /// The file could not be rewritten after an erasure.
+    #[error("store could not be rewritten, so erased text may remain in its free pages: {0}")]
+    Rewrite(String),
     /// It was closed.
     #[error("store is closed")]
     Closed,
@@ -176,6 +183,8 @@ struct Medium {
     now_ms: Box<dyn Fn() -> i64 + Send>,
     /// Where the file lies, if that can be told from where a copy of it would.
     place: Option<Place>,
+    /// The directory, for the small files beside the store and for rewriting it; `None` in memory.
+    data_dir: Option<PathBuf>,
 }
 
 /// Writes bytes at an offset, and flushes them.
@@ -250,6 +259,7 @@ impl Medium {
             }),
             now_ms: Box::new(clock::now_ms),
             place,
+            data_dir: Some(data_dir.to_owned()),
         })
     }
 
@@ -294,6 +304,12 @@ struct Shared {
     twin_ms: OnceLock<i64>,
     /// What is plainly wrong with the clock at present.
     clock_fault: ArcSwapOption<ClockFault>,
+    /// As [`Store::loss`].
+    loss: ArcSwapOption<String>,
+    /// Whether new envelopes are logged without their JSON.
+    discards_bodies: AtomicBool,
+    /// As in [`Medium`].
+    data_dir: Option<PathBuf>,
 }
 
 impl Shared {
@@ -339,6 +355,9 @@ impl Store {
         let path = data_dir.join(FILE);
         let fail = |reason: String| StoreError::Open { path: path.display().to_string(), reason };
         let store = Medium::of(data_dir, free_bytes_min).and_then(Self::start).map_err(fail)?;
+        if let Err(error) = revoked::allocate(data_dir) {
+            tracing::warn!(%error, "keys cannot be revoked while the disk is full");
+        }
         // The file itself is durable only when its directory is.
         let synced = File::open(data_dir).and_then(|dir| dir.sync_all());
         synced.map_err(|error| fail(error.to_string()))?;
@@ -354,6 +373,8 @@ impl Store {
             unapplied: RwLock::new(unapplied),
             began_ms: about.began_ms.unwrap_or_default(),
             copied_ms: AtomicI64::new(about.copied_ms.unwrap_or_default()),
+            loss: ArcSwapOption::from_pointee(about.loss),
+            data_dir: medium.data_dir.clone(),
             ..Shared::default()
         });
         let (queue, jobs) = sync_channel(WAITING_MAX);
@@ -371,9 +392,31 @@ impl Store {
         let _ = self.shared.retention.set(retention);
     }
 
-    /// Logs an envelope with its head, `entry` in the transparency log and `debit` in the books, unless its id is
-    /// in the log.
-    /// Answers when that is on disk.
+    /// Logs only the heads and hashes of envelopes from now on.
+    pub fn discard_bodies(&self) {
+        self.shared.discards_bodies.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the text of answers may be stored.
+    pub fn keeps_bodies(&self) -> bool {
+        !self.shared.discards_bodies.load(Ordering::Relaxed)
+    }
+
+    /// Erases envelopes and rewrites the store, so that no file holds them. Returns how many were stored. New
+    /// envelopes are logged meanwhile; other writes wait.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`]. If only the rewrite failed, the envelopes cannot be fetched any more, and the
+    /// rewrite is tried again in the background.
+    pub async fn erase(&self, erasure: Erasure) -> Result<u64, StoreError> {
+        let WriteOutcome::Erased(erased) = self.submit(Op::Erase(erasure)).await? else {
+            return Err(StoreError::Closed);
+        };
+        self.submit(Op::Rewrite).await.map(|_| erased)
+    }
+
+    /// Logs an envelope with its head, `entry` in the transparency log, and its owner and charge, unless its id is in
+    /// the log. Answers when that is on disk.
     ///
     /// # Errors
     /// [`StoreError`]; it is then not known to be on disk.
@@ -382,9 +425,13 @@ impl Store {
         head: EnvelopeHead,
         entry: Hash,
         json: Vec<u8>,
-        debit: Option<Posting>,
+        attribution: Option<Attribution>,
     ) -> Result<Appended, StoreError> {
-        match self.submit(Op::Append { head, entry, json, debit: debit.map(Box::new) }).await? {
+        let json = if self.keeps_bodies() { json } else { Vec::new() };
+        match self
+            .submit(Op::Append { head, entry, json, attribution: attribution.map(Box::new) })
+            .await?
+        {
             WriteOutcome::Appended(appended) => Ok(appended),
             _ => Err(StoreError::Closed),
         }
@@ -434,9 +481,20 @@ impl Store {
     pub fn find_envelope(&self, id: EnvelopeId) -> Result<Option<Vec<u8>>, StoreError> {
         if let Some(record) = self.shared.unapplied().iter().find(|it| it.head.id == id) {
             let json = log::unpacked(&record.packed);
-            return json.map(Some).map_err(|error| StoreError::Read(error.to_string()));
+            return json.map_err(|error| StoreError::Read(error.to_string()));
         }
         self.read(|read| log::find(read, id))
+    }
+
+    /// Looks up the account that may read a logged envelope. Reads the disk.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn envelope_owner(&self, id: EnvelopeId) -> Result<Option<String>, StoreError> {
+        if let Some(record) = self.shared.unapplied().iter().find(|it| it.head.id == id) {
+            return Ok(record.owner().map(str::to_owned));
+        }
+        self.read(|read| log::owner(read, id))
     }
 
     /// Looks up the head of a logged envelope. Reads the disk.

@@ -1,5 +1,5 @@
-//! Tables of the envelope log. Nothing here changes an entry. Where the configuration limits the log,
-//! the oldest envelopes are removed; their heads stay, so that the node still says what it made.
+//! Tables of the envelope log. Where the configuration limits the log, the oldest envelopes are removed. An erased
+//! envelope leaves an entry with only its time. Heads always stay, so that the node still says what it made.
 //!
 //! Envelopes are alike: the same names, the same gates. So each is compressed after a text that has what
 //! they share, which makes it a quarter of what it was.
@@ -8,6 +8,7 @@ use std::cell::RefCell;
 use std::io::{self, Read};
 
 use bizra_os::clock;
+use bizra_proof::envelope::log::Erasure;
 use bizra_proof::envelope::{
     ENVELOPE_BYTES_MAX, EnvelopeHead, EnvelopeId, LogRange, LogRetention, SealedEnvelope,
 };
@@ -32,9 +33,15 @@ const HEADS: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeHead::BYTES])> =
     TableDefinition::new("log_heads");
 /// Time and envelope id.
 const TIMES: TableDefinition<'_, (i64, &[u8; 16]), ()> = TableDefinition::new("envelope_times");
+/// Number of an entry to the account that may read it.
+const OWNERS: TableDefinition<'_, u64, &str> = TableDefinition::new("envelope_owners");
+
 /// The size of the log.
 const STATE: TableDefinition<'_, &str, u64> = TableDefinition::new("log_state");
 const BYTES: &str = "bytes";
+
+/// Present while free pages of the file may hold envelopes that were removed.
+const STALE: &str = "stale";
 
 /// What an entry takes beside its envelope: its head, its place in both indexes, and unused room.
 const HEAD_BYTES: u64 = 256;
@@ -48,6 +55,7 @@ pub(super) struct LogTables<'t> {
     heads: redb::Table<'t, &'static [u8; 16], (u64, &'static [u8; EnvelopeHead::BYTES])>,
     times: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
     state: redb::Table<'t, &'static str, u64>,
+    owners: redb::Table<'t, u64, &'static str>,
     tree: TreeTable<'t>,
 }
 
@@ -58,6 +66,7 @@ impl<'t> LogTables<'t> {
             heads: write.open_table(HEADS)?,
             times: write.open_table(TIMES)?,
             state: write.open_table(STATE)?,
+            owners: write.open_table(OWNERS)?,
             tree: TreeTable::open(write)?,
         })
     }
@@ -69,29 +78,33 @@ impl<'t> LogTables<'t> {
         head: &EnvelopeHead,
         entry: &Hash,
         json: &[u8],
+        owner: Option<&str>,
         logged_ms: i64,
     ) -> Result<Appended, redb::Error> {
         let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
         if let Some(number) = existing {
             let entry = self.envelopes.get(number)?;
             let json = entry.map(|entry| unpacked(entry.value())).transpose()?;
-            return Ok(Appended::Existing(json));
+            return Ok(Appended::Existing(json.flatten()));
         }
-        self.push([(head, entry, packed(logged_ms, json)?.as_slice())])?;
+        self.push([(head, entry, packed(logged_ms, json)?.as_slice(), owner)])?;
         Ok(Appended::New)
     }
 
     /// Adds [`packed`] envelopes whose ids are not there.
     pub(super) fn push<'a>(
         &mut self,
-        rows: impl IntoIterator<Item = (&'a EnvelopeHead, &'a Hash, &'a [u8])>,
+        rows: impl IntoIterator<Item = (&'a EnvelopeHead, &'a Hash, &'a [u8], Option<&'a str>)>,
     ) -> Result<(), redb::Error> {
         let mut bytes = self.bytes()?;
-        for (number, (head, entry, packed)) in (self.size()?..).zip(rows) {
+        for (number, (head, entry, packed, owner)) in (self.size()?..).zip(rows) {
             self.envelopes.insert(number, packed)?;
             self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
             self.times.insert((head.at_ms, &head.id.0), ())?;
             self.tree.push(number, entry)?;
+            if let Some(owner) = owner {
+                self.owners.insert(number, owner)?;
+            }
             bytes += packed.len() as u64 + HEAD_BYTES;
         }
         self.state.insert(BYTES, bytes)?;
@@ -105,6 +118,38 @@ impl<'t> LogTables<'t> {
 
     fn bytes(&self) -> Result<u64, redb::Error> {
         Ok(self.state.get(BYTES)?.map_or(0, |bytes| bytes.value()))
+    }
+
+    /// Reduces entries to their time. Returns how many had an envelope.
+    pub(super) fn erase(&mut self, erasure: &Erasure) -> Result<u64, redb::Error> {
+        let mut numbers = Vec::new();
+        match erasure {
+            Erasure::Ids(ids) => {
+                for id in ids {
+                    numbers.extend(self.heads.get(&id.0)?.map(|row| row.value().0));
+                }
+            }
+            Erasure::Owner(account) => {
+                for row in self.owners.iter()? {
+                    let (number, owner) = row?;
+                    numbers.extend((owner.value() == account).then(|| number.value()));
+                }
+            }
+            Erasure::All => numbers.extend(0..self.size()?),
+        }
+        let (mut erased, mut bytes) = (0, self.bytes()?);
+        for number in numbers {
+            let entry =
+                self.envelopes.get(number)?.map(|it| (time_of(it.value()), it.value().len()));
+            if let Some((logged_ms, length)) = entry.filter(|(_, length)| *length > TIME_BYTES) {
+                self.envelopes.insert(number, &logged_ms.to_be_bytes()[..])?;
+                (erased, bytes) = (erased + 1, bytes.saturating_sub((length - TIME_BYTES) as u64));
+            }
+        }
+        self.state.insert(BYTES, bytes)?;
+        // Also if none was left: an earlier version may have pruned it without a rewrite.
+        self.state.insert(STALE, 1)?;
+        Ok(erased)
     }
 
     /// Removes the oldest envelopes as long as there are more, or older ones, than there may be. Their heads
@@ -131,6 +176,7 @@ impl<'t> LogTables<'t> {
                 break;
             }
             self.envelopes.remove(number)?;
+            self.state.insert(STALE, 1)?;
             bytes = bytes.saturating_sub(entry_bytes as u64 + HEAD_BYTES);
             self.state.insert(BYTES, bytes)?;
         }
@@ -159,8 +205,12 @@ fn time_of(entry: &[u8]) -> i64 {
 /// never changes; a better one would be another format.
 const COMMON: &[u8] = include_bytes!("common.txt");
 
-/// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) with [`COMMON`] as its dictionary.
+/// An entry: the time, and the JSON compressed (DEFLATE, RFC 1951) with [`COMMON`] as its dictionary. Without
+/// JSON it is the time alone.
 pub(super) fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
+    if json.is_empty() {
+        return Ok(logged_ms.to_be_bytes().to_vec());
+    }
     thread_local! {
         /// Making one takes as long as using it.
         static DEFLATE: RefCell<Compress> = Compress::new(Compression::new(3), false).into();
@@ -179,14 +229,16 @@ pub(super) fn packed(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
     })
 }
 
-pub(super) fn unpacked(entry: &[u8]) -> io::Result<Vec<u8>> {
+/// The JSON of an entry; `None` if it has only its time.
+pub(super) fn unpacked(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
+    let Some(packed @ [_, ..]) = entry.get(TIME_BYTES..) else { return Ok(None) };
     let mut inflate = Decompress::new(false);
     inflate.set_dictionary(COMMON)?;
-    let packed = entry.get(TIME_BYTES..).unwrap_or_default();
+
     let decoder = ZlibDecoder::new_with_decompress(packed, inflate);
     let mut json = Vec::new();
     decoder.take((COMMON.len() + ENVELOPE_BYTES_MAX) as u64).read_to_end(&mut json)?;
-    Ok(json)
+    Ok(Some(json))
 }
 
 /// When the newest entry was logged.
@@ -201,7 +253,21 @@ pub(super) fn find(read: &ReadTransaction, id: EnvelopeId) -> Result<Option<Vec<
     let Some(heads) = unless_absent(read.open_table(HEADS))? else { return Ok(None) };
     let Some(number) = heads.get(&id.0)?.map(|row| row.value().0) else { return Ok(None) };
     let entry = read.open_table(ENVELOPES)?.get(number)?;
-    Ok(entry.map(|entry| unpacked(entry.value())).transpose()?)
+    Ok(entry.map(|entry| unpacked(entry.value())).transpose()?.flatten())
+}
+
+pub(super) fn owner(read: &ReadTransaction, id: EnvelopeId) -> Result<Option<String>, redb::Error> {
+    let (Some(number), Some(owners)) = (number(read, id)?, unless_absent(read.open_table(OWNERS))?)
+    else {
+        return Ok(None);
+    };
+    Ok(owners.get(number)?.map(|owner| owner.value().to_owned()))
+}
+
+/// Whether free pages may hold envelopes that were removed.
+pub(super) fn has_stale_pages(read: &ReadTransaction) -> Result<bool, redb::Error> {
+    let Some(state) = unless_absent(read.open_table(STATE))? else { return Ok(false) };
+    Ok(state.get(STALE)?.is_some())
 }
 
 pub(super) fn head(
@@ -251,7 +317,10 @@ pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
     tables.copy(ENVELOPES)?;
     tables.copy(HEADS)?;
     tables.copy(TIMES)?;
-    tables.copy(STATE)
+    tables.copy(OWNERS)?;
+    tables.copy(STATE)?;
+    tables.write.open_table(STATE)?.remove(STALE)?;
+    Ok(())
 }
 
 /// The log of the first format: envelope id to JSON, as it was.
@@ -347,7 +416,9 @@ fn move_some(
             };
             bytes += json.len();
             match head_of(*id, &json).and_then(|head| Ok((head, entry(&json)?))) {
-                Ok((head, entry)) => _ = to.append(&head, &entry, &json, head.at_ms.min(now_ms))?,
+                Ok((head, entry)) => {
+                    _ = to.append(&head, &entry, &json, None, head.at_ms.min(now_ms))?
+                }
                 Err(error) => return Ok(Err(error)),
             }
         }
@@ -390,7 +461,9 @@ fn grow_some(db: &Database) -> Result<Result<bool, String>, redb::Error> {
         for number in (first..end).take(GROWN_MAX) {
             let entry = match log.envelopes.get(number)? {
                 None => Ok(UNKNOWN_ENTRY),
-                Some(packed) => entry(&unpacked(packed.value())?),
+                Some(packed) => {
+                    unpacked(packed.value())?.map_or(Ok(UNKNOWN_ENTRY), |json| entry(&json))
+                }
             };
             match entry {
                 Ok(entry) => log.tree.push(number, &entry)?,
@@ -415,7 +488,7 @@ mod tests {
         let mut noise = vec![0; 300_000];
         getrandom::fill(&mut noise).unwrap();
         for json in [COMMON, &noise, b"", &noise[..70], &COMMON.repeat(100), COMMON] {
-            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap(), json);
+            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap().unwrap(), json);
         }
     }
 
@@ -427,6 +500,6 @@ mod tests {
         encoder.write_all(COMMON).and_then(|()| encoder.flush()).unwrap();
         *encoder.get_mut() = vec![0; TIME_BYTES];
         encoder.write_all(&json).unwrap();
-        assert_eq!(unpacked(&encoder.finish().unwrap()).unwrap(), json);
+        assert_eq!(unpacked(&encoder.finish().unwrap()).unwrap().unwrap(), json);
     }
 }

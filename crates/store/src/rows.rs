@@ -30,8 +30,16 @@ pub enum RowTable {
 }
 
 impl RowTable {
-    const BACKED_UP: &[Self] =
-        &[Self::Blocks, Self::Keys, Self::Ledger, Self::Findings, Self::Servers];
+    const ALL: &[Self] = &[
+        Self::Agents,
+        Self::AgentCode,
+        Self::Chain,
+        Self::Blocks,
+        Self::Keys,
+        Self::Ledger,
+        Self::Findings,
+        Self::Servers,
+    ];
 
     pub(super) fn definition(self) -> TableDefinition<'static, &'static str, &'static [u8]> {
         TableDefinition::new(match self {
@@ -179,5 +187,5 @@ impl Store {
 }
 
 pub(super) fn copy(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
-    RowTable::BACKED_UP.iter().try_for_each(|table| tables.copy(table.definition()))
+    RowTable::ALL.iter().try_for_each(|table| tables.copy(table.definition()))
 }

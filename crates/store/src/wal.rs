@@ -5,20 +5,21 @@
 //! beginning again. It is never cut, so a flush has no new length to record.
 //!
 //! A record is its length (32 bits, big-endian), a BLAKE3 checksum of the log's name and the rest, and then:
-//! number, id, head, entry of the transparency log, length and JSON of the debit, packed envelope. The checksum
+//! number, id, head, entry of the transparency log, length and JSON of the attribution, packed envelope. The checksum
 //! ends the file at a torn record and refuses that of another store; the number tells what is left of earlier rounds.
+//! Only the [anchor](super::anchor) tells a torn record, which was never acknowledged, from a damaged one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::Posting;
+use bizra_domain::ledger::Attribution;
 use bizra_proof::envelope::{EnvelopeHead, EnvelopeId};
 use bizra_proof::tlog::Hash;
 use redb::{ReadTransaction, WriteTransaction};
-use tracing::warn;
 
+use super::anchor::Anchor;
 use super::log::{self, LogTables};
 use super::{about, ledger};
 
@@ -74,23 +75,27 @@ pub(super) struct WalRecord {
     pub(super) number: u64,
     pub(super) head: EnvelopeHead,
     pub(super) entry: Hash,
-    pub(super) debit: Option<Posting>,
+    pub(super) attribution: Option<Attribution>,
     /// As [`log::packed`] makes it.
     pub(super) packed: Vec<u8>,
 }
 
 impl WalRecord {
+    pub(super) fn owner(&self) -> Option<&str> {
+        self.attribution.as_ref()?.owner.as_deref()
+    }
+
     /// Adds the record to `out`, for the log of this name.
     pub(super) fn encode(&self, log: &[u8; 16], out: &mut Vec<u8>) {
         // Its fields are texts and numbers, which are always written.
-        let debit = serde_json::to_vec(&self.debit).unwrap_or_default();
+        let attribution = serde_json::to_vec(&self.attribution).unwrap_or_default();
         let body = [
             &self.number.to_be_bytes()[..],
             &self.head.id.0,
             &self.head.to_bytes(),
             &self.entry,
-            &length(&debit),
-            &debit,
+            &length(&attribution),
+            &attribution,
             &self.packed,
         ]
         .concat();
@@ -106,8 +111,8 @@ impl WalRecord {
         let number = u64::from_be_bytes(take(body)?);
         let head = EnvelopeHead::from_bytes(EnvelopeId(take(body)?), &take(body)?);
         let (entry, length) = (take(body)?, u32::from_be_bytes(take(body)?));
-        let debit = serde_json::from_slice(body.split_off(..length as usize)?).ok()?;
-        Some(Self { number, head, entry, debit, packed: body.to_vec() })
+        let attribution = serde_json::from_slice(body.split_off(..length as usize)?).ok()?;
+        Some(Self { number, head, entry, attribution, packed: body.to_vec() })
     }
 }
 
@@ -124,24 +129,34 @@ fn checksum(log: &[u8; 16], body: &[u8]) -> [u8; 32] {
     blake3::Hasher::new().update(log).update(body).finalize().into()
 }
 
-/// The records in the bytes of the file that go on where the tables end.
+/// The records in the bytes of the file that go on where the tables end, and the number of acknowledged envelopes
+/// that are in neither place. Records behind a damaged one are salvaged and renumbered: no checkpoint covers them yet.
 pub(super) fn unapplied(
     read: &ReadTransaction,
     mut bytes: &[u8],
-) -> Result<Vec<WalRecord>, redb::Error> {
+    anchor: Option<Anchor>,
+) -> Result<(Vec<WalRecord>, u64), redb::Error> {
     let (name, first) = (about::log(read)?, log::size(read)?);
-    let mut records = Vec::new();
-    while let Some(record) = WalRecord::decode(&name, &mut bytes) {
-        let next = first + records.len() as u64;
-        if record.number == next {
-            records.push(record);
-        } else if record.number > next {
-            let missing = record.number - next;
-            warn!(missing, "node.redb is older than {FILE}; the envelopes since then are lost");
-            break;
+    let acknowledged = anchor.filter(|it| it.log == name).map_or(0, |it| it.envelopes);
+    let (mut records, mut next, mut lost) = (Vec::new(), first, 0);
+    while let [_, after_one @ ..] = bytes {
+        match WalRecord::decode(&name, &mut bytes) {
+            Some(record)
+                if record.number == next || (next..acknowledged).contains(&record.number) =>
+            {
+                (lost, next) = (lost + record.number - next, record.number + 1);
+                records.push(WalRecord { number: first + records.len() as u64, ..record });
+            }
+            // The tables are older than this file.
+            Some(record) if record.number > next => {
+                return Ok((records, lost + record.number + 1 - next));
+            }
+            Some(_) => {}
+            None if next < acknowledged => bytes = after_one,
+            None => break,
         }
     }
-    Ok(records)
+    Ok((records, lost + acknowledged.saturating_sub(next)))
 }
 
 /// Puts the envelopes into the tables, and their debits into the books; but not those that are there, from a
@@ -153,6 +168,7 @@ pub(super) fn apply(write: &WriteTransaction, records: &[WalRecord]) -> Result<(
     let mut log = LogTables::open(write)?;
     let size = log.size()?;
     let records = &records[records.partition_point(|it| it.number < size)..];
-    log.push(records.iter().map(|it| (&it.head, &it.entry, it.packed.as_slice())))?;
-    ledger::post(write, &records.iter().filter_map(|it| it.debit.as_ref()).collect::<Vec<_>>())
+    log.push(records.iter().map(|it| (&it.head, &it.entry, it.packed.as_slice(), it.owner())))?;
+    let attributions = records.iter().filter_map(|it| it.attribution.as_ref());
+    ledger::post(write, &attributions.map(|it| &it.debit).collect::<Vec<_>>())
 }

@@ -1,5 +1,9 @@
 //! The thread that writes, and that finds out whether anything can be written.
 
+mod rewrite;
+
+use std::collections::VecDeque;
+use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -7,9 +11,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bizra_domain::federation::ProposalBounds;
-use bizra_domain::ledger::Posting;
+use bizra_domain::ledger::{Attribution, Posting};
 use bizra_domain::preference::{Selection, Subject};
 use bizra_gates::trust::SenderKey;
+use bizra_proof::envelope::log::Erasure;
 use bizra_proof::envelope::{EnvelopeHead, LogClock, LogRetention};
 use bizra_proof::id::NodeId;
 use bizra_proof::replay::Nonce;
@@ -19,6 +24,7 @@ use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
 use super::about::AboutTable;
+use super::anchor::{self, Anchor};
 use super::log::LogTables;
 use super::patterns::{Mended, PatternBatch, PatternTables, Written};
 use super::preferences::{PreferenceTable, StoredObservation, Taken};
@@ -48,8 +54,11 @@ pub(super) enum Op {
         head: EnvelopeHead,
         entry: Hash,
         json: Vec<u8>,
-        debit: Option<Box<Posting>>,
+        attribution: Option<Box<Attribution>>,
     },
+    Erase(Erasure),
+    /// Replaces the file by a copy without its free pages.
+    Rewrite,
     Charge(Posting),
     Record {
         nonce: Nonce,
@@ -85,6 +94,7 @@ pub(super) enum Op {
 #[derive(Debug)]
 pub(super) enum WriteOutcome {
     Appended(Appended),
+    Erased(u64),
     Recorded(NonceRecorded),
     Punished,
     Placed(Placed),
@@ -147,6 +157,13 @@ pub(super) struct Writer {
     looked: Instant,
     /// When the log was last looked through for what is too old.
     pruned: Instant,
+    anchor: Option<File>,
+    /// Jobs that came during a rewrite and have to wait for it; at most as many as the queue holds.
+    deferred: VecDeque<WriteJob>,
+    /// Earliest time for a rewrite that nobody asked for.
+    rewrite_at: Instant,
+    /// The file before the last rewrite and the time of that, kept open for reads that had begun.
+    retired: Option<(Database, Instant)>,
 }
 
 impl Writer {
@@ -158,7 +175,16 @@ impl Writer {
         };
         let log_clock = (LogClock::since(newest_ms), now);
         let header = (medium.file)().ok().map(|file| file.header);
+        let anchor = medium.data_dir.as_deref().and_then(|dir| {
+            anchor::open(dir)
+                .inspect_err(|error| warn!(%error, "{} cannot be written", anchor::FILE))
+                .ok()
+        });
         let mut writer = Self {
+            anchor,
+            deferred: VecDeque::new(),
+            rewrite_at: now,
+            retired: None,
             shared,
             medium,
             broken: None,
@@ -176,6 +202,7 @@ impl Writer {
             writer.wal_bytes = wal::BYTES_MAX;
         }
         writer.apply_wal();
+        writer.write_anchor();
         writer.read_clock();
         writer.show();
         writer
@@ -184,14 +211,33 @@ impl Writer {
     /// Writes what comes, until nobody is left to ask.
     pub(super) fn run(&mut self, jobs: &Receiver<WriteJob>) {
         loop {
-            match jobs.recv_timeout(LOOK_PAUSE) {
+            match self.deferred.pop_front().map_or_else(|| jobs.recv_timeout(LOOK_PAUSE), Ok) {
                 Ok(first) => self.take(first, jobs),
                 Err(RecvTimeoutError::Timeout) => {
                     self.apply_wal();
                     self.look();
                 }
-                Err(RecvTimeoutError::Disconnected) => return self.apply_wal(),
+                Err(RecvTimeoutError::Disconnected) => {
+                    self.apply_wal();
+                    return self.rewrite_before_closing(jobs);
+                }
             }
+            self.rewrite_if_due(jobs);
+        }
+    }
+
+    /// Records how many envelopes are on disk. A failure only makes a later loss harder to notice.
+    fn write_anchor(&self) {
+        let Some(file) = &self.anchor else { return };
+        let next = self.shared.unapplied().last().map(|it| it.number + 1);
+        let current = |read: &ReadTransaction| {
+            Ok(Anchor {
+                log: about::log(read)?,
+                envelopes: next.map_or_else(|| log::size(read), Ok)?,
+            })
+        };
+        if let Ok(Ok(anchor)) = catch_unwind(AssertUnwindSafe(|| self.shared.read(current))) {
+            let _ = anchor.write(file);
         }
     }
 
@@ -200,7 +246,7 @@ impl Writer {
         let mut batch = vec![first];
         while batch.len() < BATCH_MAX
             && bytes < BATCH_BYTES_MAX
-            && let Ok(job) = jobs.try_recv()
+            && let Some(job) = self.deferred.pop_front().or_else(|| jobs.try_recv().ok())
         {
             bytes += size(&job.op);
             batch.push(job);
@@ -211,6 +257,17 @@ impl Writer {
         if let Some(refused) = &self.broken {
             return batch.into_iter().for_each(|job| job.answer(Err(refused.clone())));
         }
+        let rewrites: Vec<_> = batch.extract_if(.., |job| matches!(job.op, Op::Rewrite)).collect();
+        self.write_batch(batch, bytes);
+        if !rewrites.is_empty() {
+            let rewritten = self.rewrite(jobs);
+            rewrites
+                .into_iter()
+                .for_each(|job| job.answer(rewritten.clone().map(|()| WriteOutcome::Flushed)));
+        }
+    }
+
+    fn write_batch(&mut self, mut batch: Vec<WriteJob>, bytes: usize) {
         let is_apply = |job: &WriteJob| matches!(job.op, Op::Apply(_));
         if batch.iter().any(is_apply)
             && let Err(full) = self.check_room()
@@ -253,7 +310,7 @@ impl Writer {
     /// room, or anything fails: a transaction then does it, or finds out why not.
     fn write_ahead(&mut self, batch: &[WriteJob]) -> Option<()> {
         let appends = batch.iter().map(|job| match &job.op {
-            Op::Append { head, entry, json, debit } => Some((head, entry, json, debit)),
+            Op::Append { head, entry, json, attribution } => Some((head, entry, json, attribution)),
             _ => None,
         });
         let appends = appends.collect::<Option<Vec<_>>>()?;
@@ -278,9 +335,10 @@ impl Writer {
         let (name, first) =
             catch_unwind(AssertUnwindSafe(|| self.shared.read(look))).ok()?.ok()??;
         let (now_ms, mut records, mut bytes) = (self.read_clock(), Vec::new(), Vec::new());
-        for (number, (head, entry, json, debit)) in (first..).zip(appends) {
-            let (debit, packed) = (debit.as_deref().cloned(), log::packed(now_ms, json).ok()?);
-            let record = WalRecord { number, head: *head, entry: *entry, debit, packed };
+        for (number, (head, entry, json, attribution)) in (first..).zip(appends) {
+            let (attribution, packed) =
+                (attribution.as_deref().cloned(), log::packed(now_ms, json).ok()?);
+            let record = WalRecord { number, head: *head, entry: *entry, attribution, packed };
             record.encode(&name, &mut bytes);
             records.push(record);
         }
@@ -292,6 +350,10 @@ impl Writer {
         }
         self.wal_bytes += bytes.len();
         self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).extend(records);
+        if let Some(file) = &self.anchor {
+            // As in `write_anchor`, without reading the tables again.
+            let _ = Anchor { log: name, envelopes: first + batch.len() as u64 }.write(file);
+        }
         Some(())
     }
 
@@ -391,6 +453,9 @@ impl Writer {
                 written
             }
         });
+        if written.is_ok() {
+            self.write_anchor();
+        }
         written.inspect_err(|refusal| {
             self.broken = Some(refusal.clone());
             self.looked = Instant::now();
@@ -407,7 +472,7 @@ impl Writer {
         let retention = self.shared.retention.get();
         let db = db.as_ref().ok_or("its file could not be opened again")?;
         let applies = self.shared.unapplied().is_empty()
-            || ops.clone().any(|op| matches!(op, Op::Append { .. } | Op::Apply(_)))
+            || ops.clone().any(|op| matches!(op, Op::Append { .. } | Op::Apply(_) | Op::Erase(_)))
             || self.check_room().is_ok();
         let write = || {
             let unapplied = self.shared.unapplied();
@@ -460,7 +525,7 @@ const PROFILE_BYTES: usize = 1024;
 
 fn size(op: &Op) -> usize {
     match op {
-        Op::Append { json, .. } => json.len(),
+        Op::Append { json, .. } => json.len().max(1),
         Op::Keep { row, .. } => row.json.len(),
         Op::Prefer(_) => PROFILE_BYTES,
         Op::Patterns(batch) => batch.bytes,
@@ -476,6 +541,8 @@ fn size(op: &Op) -> usize {
         | Op::SetOwner(_)
         | Op::AcceptCopy
         | Op::PruneLog
+        | Op::Erase(_)
+        | Op::Rewrite
         | Op::Flush
         | Op::Apply(_) => 0,
     }
@@ -506,12 +573,21 @@ fn write<'a>(
                     debits.push(debit);
                     WriteOutcome::Flushed
                 }
-                Op::Append { head, entry, json, debit } => {
+                Op::Append { head, entry, json, attribution } => {
                     let log = or_open(&mut log, || LogTables::open(&write))?;
-                    let appended = log.append(head, entry, json, now_ms)?;
-                    debits.extend(debit.as_deref().filter(|_| appended == Appended::New));
+                    let owner = attribution.as_ref().and_then(|it| it.owner.as_deref());
+                    let appended = log.append(head, entry, json, owner, now_ms)?;
+                    debits.extend(
+                        attribution
+                            .iter()
+                            .map(|it| &it.debit)
+                            .filter(|_| appended == Appended::New),
+                    );
                     WriteOutcome::Appended(appended)
                 }
+                Op::Erase(erasure) => WriteOutcome::Erased(
+                    or_open(&mut log, || LogTables::open(&write))?.erase(erasure)?,
+                ),
                 Op::Record { nonce, content_hash, expires_ms, closed_until_ms } => {
                     closed = closed.max(Some(*closed_until_ms));
                     let window = or_open(&mut window, || ReplayTables::open(&write))?;
@@ -570,7 +646,7 @@ fn write<'a>(
                     batch.write(&write)?;
                     WriteOutcome::Flushed
                 }
-                Op::Flush | Op::Apply(_) => WriteOutcome::Flushed,
+                Op::Flush | Op::Apply(_) | Op::Rewrite => WriteOutcome::Flushed,
             });
         }
         ledger::post(&write, &debits)?;

@@ -108,6 +108,7 @@ impl Federation {
             let node_id = node_id(&member.card);
             let record = kept.checks.entry(peer_id.clone()).or_default();
             record.add(is_own, digest, &envelope);
+            record.evidence.take_if(|_| !self.actor.store.keeps_bodies());
             Ok(Some((node_id, record.clone())))
         });
         let (node_id, record) = match noted.await {

@@ -62,9 +62,10 @@ impl InferenceRouterActor {
         let (backends, rules) = (self.pool.backends(), self.pool.rules());
         let wants_pool = request.tier == Some(Tier::Pool) || request.backend.is_some();
         let (models, stocks) = match &mut request.model {
-            Some(model) => {
-                (self.model_names(model, deadline).await, vec![Stock::Models; backends.len()])
-            }
+            Some(model) => (
+                self.model_names(model, wants_pool, deadline).await,
+                vec![Stock::Models; backends.len()],
+            ),
             None => (vec![Vec::new(); backends.len()], self.listing.stocks(deadline).await),
         };
         let (away, members) = (self.away(), self.accounts.members_of(client));

@@ -49,6 +49,7 @@ function askForToken(refusal) {
       if (given) {
         sessionStorage.setItem(KEY, given);
         token.set(given);
+        reconnect();
       }
       resolve(Boolean(given));
     };
@@ -122,6 +123,8 @@ export function listen(listener) {
   return () => listeners.delete(listener);
 }
 
+let reconnect = () => {};
+
 function connect() {
   const protocols = ["bizra.json"];
   if (token.get()) protocols.push(`bizra.bearer.${token.get()}`);
@@ -135,6 +138,8 @@ function connect() {
     const frame = JSON.parse(data);
     if (frame.type === "event") listeners.forEach((listener) => listener(frame));
   };
+  // Some topics need the token, so a socket that was opened without it is replaced.
+  reconnect = () => socket.close();
   socket.onclose = () => setTimeout(connect, 2000);
 }
 

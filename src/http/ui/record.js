@@ -15,7 +15,7 @@ const merge = (more) => {
 
 const find = async (id) => (await act("GET", `/api/v1/pci/envelope/${id}`)).json();
 
-// Each new one is looked up by its name: anybody may do that, while the whole list is for the node's owner.
+// These events come only once the token is known.
 let isLooking = false;
 listen(async ({ topic, data }) => {
   if (topic !== "envelopes" || data.what !== "made" || isLooking) return;
@@ -41,7 +41,7 @@ export function Record() {
   const open = (id) => find(id).then(({ envelope }) => show(envelope), setError);
   return html`<section>
     <h1>Record</h1>
-    <p>Everything this node vouches for is signed and kept. New entries appear by themselves.</p>
+    <p>Everything this node vouches for is signed and kept. With the node's token, new entries appear by themselves.</p>
     <${Problem} error=${error} />
     <ul>${all.map(({ id, at }) => html`<li key=${id} class="entry">
       <button onClick=${() => open(id)}><time>${new Date(at).toLocaleString()}</time> <code>${id}</code></button>

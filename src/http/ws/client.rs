@@ -3,10 +3,12 @@
 use axum::Router;
 use axum::body::Body;
 use axum::response::Response;
+use bizra_domain::rate::ClientAddr;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, FORWARDED, HOST, HeaderName, ORIGIN, VIA};
 use hyper::{HeaderMap, Request};
 use tower::ServiceExt;
 
+use crate::http::app::App;
 use crate::http::error_shape::ErrorShape;
 use crate::http::server::PeerAddr;
 use crate::http::ws::method::Operation;
@@ -42,6 +44,11 @@ impl SocketClient {
             }
         }
         Self { operations, peer, headers: kept }
+    }
+
+    /// The client that the credentials of the handshake stand for now.
+    pub(super) fn identify(&self, app: &App) -> Option<ClientAddr> {
+        app.identify(Some(self.peer), &self.headers).ok()
     }
 
     /// What the router answers; an error is an answer like any other.

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use bizra_domain::rate::ClientAddr;
 use bizra_os::clock;
 use futures_util::future::select_all;
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message;
@@ -33,8 +35,8 @@ pub(super) struct SocketSession {
     works: Works,
     followed: Vec<Followed>,
     kept: UpgradedConnection,
-    /// Whether the client came with an API key. Events tell of other callers, so it gets none.
-    has_key: bool,
+    /// The client at the time of the handshake. The socket closes when its credentials stop working.
+    caller: ClientAddr,
     /// Whether the node goes down: what is in flight may end, and nothing more begins.
     is_draining: bool,
     /// When the client was last heard of.
@@ -49,11 +51,11 @@ impl SocketSession {
         wire: SocketWire,
         works: Works,
         kept: UpgradedConnection,
-        has_key: bool,
+        caller: ClientAddr,
     ) -> Self {
         let (heard, pinged) = (Instant::now(), Instant::now());
         let (followed, is_draining) = (Vec::new(), false);
-        Self { app, wire, works, followed, kept, has_key, is_draining, heard, pinged }
+        Self { app, wire, works, followed, kept, caller, is_draining, heard, pinged }
     }
 
     /// Serves the socket until it ends, and says why it did.
@@ -88,6 +90,8 @@ impl SocketSession {
     }
 
     async fn serve(&mut self) -> Ended {
+        let mut credentials = self.app.auth.changes();
+        credentials.mark_changed();
         loop {
             if self.is_draining && self.works.is_empty() {
                 return Ended::Shutdown;
@@ -101,6 +105,11 @@ impl SocketSession {
                         return Ended::Shutdown;
                     }
                     self.is_draining = true;
+                }
+                Ok(()) = credentials.changed() => {
+                    if self.is_revoked() {
+                        return Ended::Revoked;
+                    }
                 }
                 () = readiness.given_up(), if self.is_draining => {
                     for frame in self.works.give_up(&ApiError::shutting_down()) {
@@ -125,6 +134,10 @@ impl SocketSession {
         }
     }
 
+    fn is_revoked(&self) -> bool {
+        self.works.client().identify(&self.app) != Some(self.caller)
+    }
+
     /// When to look at the client again.
     fn wake(&self) -> Instant {
         let limits = &self.app.limits.sockets;
@@ -143,6 +156,10 @@ impl SocketSession {
         }
         if now >= self.heard + limits.silent_timeout {
             return Some(Ended::Silent);
+        }
+        // A key expires without an event.
+        if self.is_revoked() {
+            return Some(Ended::Revoked);
         }
         if now >= self.pinged + limits.ping_every {
             self.pinged = now;
@@ -225,8 +242,14 @@ impl SocketSession {
             let error = format!("this socket follows {max} topics, as many as one may");
             return Err(ApiError::invalid("TOO_MANY_SUBSCRIPTIONS", error));
         }
-        if self.has_key {
-            return Err(not_for_keys());
+        // Events describe other callers' requests.
+        match self.caller {
+            ClientAddr::Key(_) => return Err(not_for_keys()),
+            ClientAddr::Anonymous if topic == Topic::Envelopes => {
+                let error = "this topic names every user's envelopes, and needs the node's token";
+                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
+            }
+            _ => {}
         }
         let Some(events) = self.app.handles.events.follow(topic) else {
             let error = "nothing in this node publishes events of this topic";

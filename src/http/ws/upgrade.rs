@@ -21,7 +21,6 @@ use utoipa_axum::routes;
 use zeroize::Zeroizing;
 
 use crate::http::app::App;
-use crate::http::auth::api_key;
 use crate::http::error::ApiError;
 use crate::http::limits::SocketLimits;
 use crate::http::request_id::RequestId;
@@ -145,7 +144,7 @@ fn upgrade(
     let open = app.metrics.socket_opened();
     let offered = protocols(request.headers());
     let chosen = Codec::ALL.into_iter().find(|(_, name)| offered.iter().any(|it| it == name));
-    let has_key = api_key(request.headers()).is_some();
+    let caller = app.identify(Some(peer), request.headers())?;
     let client = SocketClient::new(hall.operations.clone(), peer, request.headers());
 
     let span = tracing::info_span!("socket", request_id = %id);
@@ -155,7 +154,7 @@ fn upgrade(
         let Ok(upgraded) = upgrading.await else { return };
         let metrics = app.metrics.clone();
         let wire = SocketWire::open(upgraded, codec, &app.limits.sockets, &metrics).await;
-        let ended = SocketSession::new(app, wire, Works::new(client), kept, has_key).run().await;
+        let ended = SocketSession::new(app, wire, Works::new(client), kept, caller).run().await;
         metrics.socket_closed(ended.as_str());
         tracing::info!(peer = %peer.0, reason = ended.as_str(), "socket closed");
         drop((seat, open));

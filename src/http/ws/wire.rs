@@ -55,6 +55,8 @@ pub(super) enum Ended {
     SlowReader,
     /// The client does not even answer pings.
     Silent,
+    /// The token or key of the client has stopped working.
+    Revoked,
     /// The node goes down.
     Shutdown,
 }
@@ -69,6 +71,7 @@ impl Ended {
             Self::TooLarge => "too_large",
             Self::SlowReader => "slow_reader",
             Self::Silent => "silent",
+            Self::Revoked => "revoked",
             Self::Shutdown => "shutdown",
         }
     }
@@ -87,6 +90,7 @@ impl Ended {
             Self::TooLarge => (CloseCode::Size, "the message is too large"),
             Self::SlowReader => (CloseCode::Policy, "frames were not read in time"),
             Self::Silent => (CloseCode::Policy, "pings were not answered in time"),
+            Self::Revoked => (CloseCode::Policy, "the token or key no longer works"),
             Self::Shutdown => (CloseCode::Away, "the node is going down"),
         };
         Some(CloseFrame { code, reason: reason.into() })

@@ -64,6 +64,11 @@ impl Works {
         Self { client: Arc::new(client), running, tasks, sender, said, begun: 0 }
     }
 
+    /// The client in whose name they run.
+    pub(super) fn client(&self) -> &SocketClient {
+        &self.client
+    }
+
     /// How many there are.
     pub(super) fn count(&self, kind: CallKind) -> usize {
         self.running.iter().filter(|work| work.kind == kind).count()

@@ -186,7 +186,9 @@ impl From<Denial> for Error {
     fn from(denial: Denial) -> Self {
         let (code, message) = (denial.code(), denial.to_string());
         match denial {
-            Denial::Key | Denial::Model(_) => Self::new(Family::Forbidden, message),
+            Denial::Key | Denial::Suspended | Denial::Model(_) => {
+                Self::new(Family::Forbidden, message)
+            }
             Denial::Reserved => Self::unavailable(message),
             Denial::Rate(wait) | Denial::Spent { wait, .. } => Self::unavailable(message)
                 .details(json!({ "retry_after_seconds": wait.as_secs_f64() })),

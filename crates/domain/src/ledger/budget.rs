@@ -8,7 +8,8 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::timestamp_text;
 
 use super::{
-    AccessKey, DAY_MS, KEYS_MAX, KeyError, KeyTerms, OWNER, Posting, day_of, member_account,
+    ANONYMOUS, AccessKey, DAY_MS, KEYS_MAX, KeyError, KeyTerms, OWNER, Posting, day_of,
+    member_account,
 };
 use crate::rate::ClientAddr;
 
@@ -54,6 +55,11 @@ pub enum Denial {
     /// It is none, or none any more.
     #[error("this key is unknown, revoked or expired; ask the owner of the node for another")]
     Key,
+    /// It came from a backup and is not confirmed.
+    #[error(
+        "this key is suspended because the node was restored from a backup; its owner can run: bizra keys confirm"
+    )]
+    Suspended,
     /// It may name only these models.
     #[error("this key may not use that model, only: {}", .0.join(", "))]
     Model(Vec<String>),
@@ -82,6 +88,7 @@ impl Denial {
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Key => "UNAUTHORIZED",
+            Self::Suspended => "KEY_SUSPENDED",
             Self::Model(_) => "MODEL_NOT_ALLOWED",
             Self::Rate(_) => "KEY_RATE_LIMITED",
             Self::Reserved => "BUDGET_RESERVED",
@@ -183,13 +190,23 @@ impl Budgets {
     /// Who shows this secret.
     ///
     /// # Errors
-    /// [`Denial::Key`].
+    /// [`Denial::Key`] or [`Denial::Suspended`].
     pub fn identify(&self, secret: &[u8], now_ms: i64) -> Result<ClientAddr, Denial> {
         let client = holder(&domain_separated_digest(secret));
-        self.key_of(client)
-            .filter(|key| !key.terms.is_expired(now_ms))
-            .map(|_| client)
-            .ok_or(Denial::Key)
+        let key =
+            self.key_of(client).filter(|key| !key.terms.is_expired(now_ms)).ok_or(Denial::Key)?;
+        if key.is_suspended { Err(Denial::Suspended) } else { Ok(client) }
+    }
+
+    /// Whether a client may read an envelope of this [owner](super::Attribution::owner).
+    pub fn may_read(&self, client: ClientAddr, owner: Option<&str>) -> bool {
+        match (client, owner) {
+            (ClientAddr::V4(_) | ClientAddr::V6(_), _) => true,
+            // A node without keys has one user, who does not always send the token.
+            (ClientAddr::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
+            (ClientAddr::Anonymous, Some(owner)) => owner == ANONYMOUS,
+            (_, owner) => owner.is_some() && self.account_of(client).as_deref() == owner,
+        }
     }
 
     /// Tokens that an account has spent today, and has reserved.
@@ -206,7 +223,7 @@ impl Budgets {
             ClientAddr::Agent(name) => {
                 Some(format!("agent:{}", name.trim_ascii_end().escape_ascii()))
             }
-            ClientAddr::V4(_) | ClientAddr::V6(_) => Some(OWNER.to_owned()),
+            ClientAddr::V4(_) | ClientAddr::V6(_) | ClientAddr::Anonymous => Some(OWNER.to_owned()),
         }
     }
 

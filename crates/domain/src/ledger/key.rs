@@ -13,6 +13,11 @@ pub const KEY_PREFIX: &str = "bizra-key-";
 /// Keys of one node.
 pub const KEYS_MAX: usize = 4096;
 
+/// The account of the key with this name.
+pub fn key_account(name: &str) -> String {
+    format!("key:{name}")
+}
+
 /// What a key allows. What is left out has no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -86,13 +91,16 @@ pub struct AccessKey {
     pub digest: Digest,
     /// What it allows.
     pub terms: KeyTerms,
+    /// Whether it came from a backup and awaits confirmation: it may have been revoked since.
+    #[serde(default)]
+    pub is_suspended: bool,
 }
 
 impl AccessKey {
     /// The account that it spends from.
     pub fn account(&self) -> String {
         let member = self.terms.member.as_deref().and_then(transport_key);
-        member.map_or_else(|| format!("key:{}", self.name), |key| member_account(key.node_id()))
+        member.map_or_else(|| key_account(&self.name), |key| member_account(key.node_id()))
     }
 
     pub(super) fn check(&self) -> Result<(), KeyError> {

@@ -10,7 +10,12 @@ use crate::rate::ClientAddr;
 const NOON_MS: i64 = 20_000 * DAY_MS + DAY_MS / 2;
 
 fn key(name: &str, terms: KeyTerms) -> AccessKey {
-    AccessKey { name: name.to_owned(), digest: domain_separated_digest(name.as_bytes()), terms }
+    AccessKey {
+        name: name.to_owned(),
+        digest: domain_separated_digest(name.as_bytes()),
+        terms,
+        is_suspended: false,
+    }
 }
 
 fn with(terms: KeyTerms) -> (Budgets, ClientAddr) {

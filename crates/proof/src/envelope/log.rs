@@ -94,8 +94,21 @@ impl EnvelopeHead {
 pub struct LoggedEnvelope {
     /// Its head, which is kept for good.
     pub head: EnvelopeHead,
-    /// `None` when it was removed for its age, or for want of room.
+    /// `None` if it was erased, pruned or never stored.
     pub envelope: Option<SealedEnvelope>,
+    /// The account whose answer it is; `None` for other envelopes and those of earlier versions.
+    pub owner: Option<String>,
+}
+
+/// The envelopes to erase.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Erasure {
+    /// Those with these ids.
+    Ids(Vec<EnvelopeId>),
+    /// Those of this account.
+    Owner(String),
+    /// All of them.
+    All,
 }
 
 /// How much of the log is kept.

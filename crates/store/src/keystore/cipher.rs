@@ -18,7 +18,7 @@ use super::sealed::SealedError;
 pub(super) const SEALED_BYTES: usize = 48;
 /// Bytes of a nonce: enough to draw it at random for ever.
 pub(super) const NONCE_BYTES: usize = 24;
-const TAG_BYTES: usize = 16;
+pub(super) const TAG_BYTES: usize = 16;
 const SALT_BYTES: usize = 16;
 
 /// What argon2id costs: the second recommended option of RFC 9106, section 4. A file may ask for
@@ -148,7 +148,7 @@ impl CipherKey {
         Some(secret)
     }
 
-    fn cipher(&self) -> XChaCha20Poly1305 {
+    pub(super) fn cipher(&self) -> XChaCha20Poly1305 {
         XChaCha20Poly1305::new((&*self.0).into())
     }
 }

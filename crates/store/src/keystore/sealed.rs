@@ -4,7 +4,7 @@
 //!
 //! | member | value |
 //! |---|---|
-//! | `type` | `bizra-keystore-key` or `bizra-identity-export` |
+//! | `type` | `bizra-keystore-key`, `bizra-identity-export` or `bizra-backup-key` |
 //! | `version` | 1 |
 //! | `kdf` | `name` (`argon2id`), `memory_kib`, `passes`, `lanes`, `salt` (32 hex digits) |
 //! | `cipher` | `xchacha20poly1305` |
@@ -70,6 +70,8 @@ pub(super) enum KeyFileKind {
     DataKey,
     /// One identity.
     Export,
+    /// The key of one encrypted file of a backup.
+    Backup,
 }
 
 impl KeyFileKind {
@@ -77,6 +79,7 @@ impl KeyFileKind {
         match self {
             Self::DataKey => "bizra-keystore-key",
             Self::Export => "bizra-identity-export",
+            Self::Backup => "bizra-backup-key",
         }
     }
 }

@@ -80,6 +80,7 @@ impl Disk {
                 set => set,
             }),
             place: None,
+            data_dir: None,
         };
         Store::start(medium)
     }

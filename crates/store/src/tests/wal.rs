@@ -1,6 +1,6 @@
 //! The write-ahead log: what is only there is found, paid once, backed up, and never taken for another's.
 
-use bizra_domain::ledger::{LOCAL, OWNER, Usage};
+use bizra_domain::ledger::{LOCAL, OWNER, Posting, Usage};
 
 use super::super::*;
 use super::disk::Disk;
@@ -20,7 +20,14 @@ async fn append(store: &Store, number: u16) -> Result<Appended, StoreError> {
     let (account, machine, model) = (OWNER.into(), LOCAL.into(), "model".into());
     let usage = Usage { requests: 1, ..Usage::default() };
     let debit = Posting { day: DAY, account, machine, model, usage };
-    store.append_envelope(head(id(number)), ENTRY, json(number), Some(debit)).await
+    store
+        .append_envelope(
+            head(id(number)),
+            ENTRY,
+            json(number),
+            Some(Attribution { debit, owner: Some(format!("key:{}", number % 2)) }),
+        )
+        .await
 }
 
 fn paid(store: &Store) -> i64 {

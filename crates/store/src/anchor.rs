@@ -1,0 +1,49 @@
+//! `node.anchor`: the name of the log and the number of envelopes that were acknowledged.
+//!
+//! Neither `node.redb` nor `node.wal` can show that something is missing from it. The anchor is written after each
+//! flush and is not flushed itself, so it may lag after a power cut, but never claims too much.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+/// Name of the file in the data directory.
+pub const FILE: &str = "node.anchor";
+
+/// Content of the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Anchor {
+    pub(super) log: [u8; 16],
+    pub(super) envelopes: u64,
+}
+
+impl Anchor {
+    /// The anchor in `data_dir`; `None` if it is missing or damaged.
+    pub(super) fn read(data_dir: &Path) -> Option<Self> {
+        let bytes = fs::read(data_dir.join(FILE)).ok()?;
+        let (log, rest) = bytes.split_first_chunk()?;
+        let anchor = Self { log: *log, envelopes: u64::from_be_bytes(*rest.first_chunk()?) };
+        (anchor.to_bytes() == bytes).then_some(anchor)
+    }
+
+    /// Overwrites `file` in place.
+    pub(super) fn write(self, file: &File) -> io::Result<()> {
+        file.write_all_at(&self.to_bytes(), 0)
+    }
+
+    fn to_bytes(self) -> Vec<u8> {
+        let body = [&self.log[..], &self.envelopes.to_be_bytes()].concat();
+        [&body[..], &blake3::hash(&body).as_bytes()[..8]].concat()
+    }
+}
+
+/// Opens or creates the file (mode 0600).
+pub(super) fn open(data_dir: &Path) -> io::Result<File> {
+    OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(data_dir.join(FILE))
+}

@@ -1,0 +1,56 @@
+//! `revoked-keys`: digest prefixes of revoked API keys, in a ring that is allocated in advance.
+//!
+//! A transaction needs free pages. This file is overwritten in place, so a revocation is durable on a full disk too.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+
+use bizra_domain::ledger::{AccessKey, KEYS_MAX};
+
+const FILE: &str = "revoked-keys";
+const ENTRY_BYTES: usize = 16;
+
+/// Every key of a node, and the empty entry that marks the next position.
+const ENTRIES: usize = KEYS_MAX + 1;
+const EMPTY: [u8; ENTRY_BYTES] = [0; ENTRY_BYTES];
+
+/// Creates the file (mode 0600), or fills it up to its full size.
+pub(super) fn allocate(data_dir: &Path) -> io::Result<()> {
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(data_dir.join(FILE))?;
+    let length = file.metadata()?.len();
+    let missing =
+        (ENTRIES * ENTRY_BYTES).saturating_sub(usize::try_from(length).unwrap_or(usize::MAX));
+    // Written, since a sparse file reserves nothing.
+    file.write_all_at(&vec![0; missing], length)?;
+    file.sync_all()
+}
+
+/// Adds a key, and flushes.
+pub(super) fn add(data_dir: &Path, key: &AccessKey) -> io::Result<()> {
+    let path = data_dir.join(FILE);
+    let next = fs::read(&path)?.chunks(ENTRY_BYTES).position(|it| it == EMPTY).unwrap_or(0);
+    let file = OpenOptions::new().write(true).open(path)?;
+    let offset = |entry: usize| (entry % ENTRIES * ENTRY_BYTES) as u64;
+    file.write_all_at(&EMPTY, offset(next + 1))?;
+    file.write_all_at(&key.digest.as_bytes()[..ENTRY_BYTES], offset(next))?;
+    file.sync_data()
+}
+
+/// Takes the revoked keys out of `keys`.
+pub(super) fn extract(data_dir: &Path, keys: &mut Vec<AccessKey>) -> io::Result<Vec<AccessKey>> {
+    let bytes = match fs::read(data_dir.join(FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        read => read?,
+    };
+    let is_revoked = |key: &mut AccessKey| {
+        bytes.chunks_exact(ENTRY_BYTES).any(|it| key.digest.as_bytes().starts_with(it))
+    };
+    Ok(keys.extract_if(.., is_revoked).collect())
+}

@@ -1,0 +1,133 @@
+//! Replaces `node.redb` by a fresh copy, as SQLite's `VACUUM` does. redb copies on write and never clears the pages
+//! that it frees, so a removed envelope stays readable in the file until then.
+
+use std::fs::{self, File};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+use std::sync::mpsc::Receiver;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+use std::{slice, thread};
+
+use tracing::{info, warn};
+
+use super::{LOOK_PAUSE, Op, WriteJob, WriteOutcome, Writer};
+use crate::{Appended, FILE, Medium, StoreError, WAITING_MAX, about, copy, log, wal};
+
+/// Name of the copy until it is complete.
+const NEW_FILE: &str = "node.redb.new";
+
+/// Pause after a rewrite of pruned envelopes, as a multiple of its duration: 0.1 % of the time at most.
+const PAUSE_FACTOR: u32 = 1000;
+
+/// Pause after a rewrite that failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(60);
+
+/// Time for reads of the old file to end.
+const RETIRED_TIME: Duration = Duration::from_secs(30);
+
+/// The largest file that is rewritten at shutdown, which must not take long.
+const CLOSING_BYTES_MAX: u64 = 32 << 20;
+
+/// Time between checks whether the copy is complete.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+impl Writer {
+    /// Rewrites the file after pruning, or after an erasure that was interrupted.
+    pub(super) fn rewrite_if_due(&mut self, jobs: &Receiver<WriteJob>) {
+        self.retired.take_if(|(_, since)| since.elapsed() >= RETIRED_TIME);
+        if Instant::now() >= self.rewrite_at {
+            self.rewrite_at = Instant::now() + LOOK_PAUSE;
+            self.rewrite_if_stale(jobs);
+        }
+    }
+
+    pub(super) fn rewrite_before_closing(&mut self, jobs: &Receiver<WriteJob>) {
+        let file = self.medium.data_dir.as_ref().and_then(|dir| fs::metadata(dir.join(FILE)).ok());
+        if file.is_some_and(|file| file.len() <= CLOSING_BYTES_MAX) {
+            self.rewrite_if_stale(jobs);
+        }
+    }
+
+    fn rewrite_if_stale(&mut self, jobs: &Receiver<WriteJob>) {
+        // The library panics at some pages that it cannot read.
+        let is_stale = catch_unwind(AssertUnwindSafe(|| self.shared.read(log::has_stale_pages)));
+        if matches!(is_stale, Ok(Ok(true)))
+            && let Err(error) = self.rewrite(jobs)
+        {
+            warn!(%error, "removed envelopes may remain in {FILE}");
+        }
+    }
+
+    /// Rewrites the file and clears the write-ahead log. Meanwhile new envelopes go to that log.
+    pub(super) fn rewrite(&mut self, jobs: &Receiver<WriteJob>) -> Result<(), StoreError> {
+        let Some(dir) = self.medium.data_dir.clone() else { return Ok(()) };
+        let began = Instant::now();
+        self.rewrite_at = began + RETRY_PAUSE;
+        self.broken.clone().map_or(Ok(()), Err)?;
+        let new = dir.join(NEW_FILE);
+        // It may be left from a crash.
+        let _ = fs::remove_file(&new);
+        let needed = fs::metadata(dir.join(FILE)).map_err(failed)?.len();
+        let free_min = needed.saturating_add(self.medium.free_bytes_min);
+        if let Some(free) = (self.medium.free_bytes)().filter(|free| *free < free_min) {
+            return Err(StoreError::DiskFull { free, free_min });
+        }
+        self.write([&Op::Flush].into_iter())?;
+        if !self.shared.unapplied().is_empty() {
+            return Err(failed("the write-ahead log cannot be applied"));
+        }
+        let length = (self.medium.read_wal)().map_err(failed)?.len();
+        (self.medium.write_wal)(0, &vec![0; length.max(wal::END.len())]).map_err(failed)?;
+        self.copy_while_logging(&new, jobs)
+            .and_then(|()| self.replace(&dir, &new))
+            .inspect_err(|_| _ = fs::remove_file(&new))?;
+        self.rewrite_at = Instant::now() + began.elapsed() * PAUSE_FACTOR;
+        info!(
+            elapsed_ms = began.elapsed().as_millis(),
+            "the store was rewritten without removed envelopes"
+        );
+        Ok(())
+    }
+
+    fn copy_while_logging(
+        &mut self,
+        to: &Path,
+        jobs: &Receiver<WriteJob>,
+    ) -> Result<(), StoreError> {
+        let shared = Arc::clone(&self.shared);
+        thread::scope(|scope| {
+            let copying = scope.spawn(|| shared.read(|read| copy::rewrite(read, to)));
+            while !copying.is_finished() {
+                let job =
+                    (self.deferred.len() < WAITING_MAX).then(|| jobs.try_recv().ok()).flatten();
+                match job {
+                    None => thread::sleep(POLL_INTERVAL),
+                    Some(job) if self.write_ahead(slice::from_ref(&job)).is_some() => {
+                        job.answer(Ok(WriteOutcome::Appended(Appended::New)));
+                    }
+                    Some(job) => self.deferred.push_back(job),
+                }
+            }
+            copying.join().map_err(|_| failed(about::DAMAGED))?.map_err(failed)
+        })
+    }
+
+    fn replace(&mut self, dir: &Path, new: &Path) -> Result<(), StoreError> {
+        self.check_file()?;
+        fs::rename(new, dir.join(FILE)).map_err(failed)?;
+        // If a step fails from here on, `check_file` stops all writes to the old file.
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+        let medium = Medium::of(dir, self.medium.free_bytes_min).map_err(failed)?;
+        let db = (medium.open)(false).map_err(failed)?;
+        let old = self.shared.db.write().unwrap_or_else(PoisonError::into_inner).replace(db);
+        self.retired = old.map(|old| (old, Instant::now()));
+        self.header = (medium.file)().ok().map(|file| file.header);
+        self.medium = medium;
+        Ok(())
+    }
+}
+
+fn failed(error: impl ToString) -> StoreError {
+    StoreError::Rewrite(error.to_string())
+}
