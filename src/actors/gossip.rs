@@ -116,8 +116,8 @@ impl Actor for GossipActor {
             GossipMsg::View { reply } => {
                 context.spawn(async move { reply.send(federation.view().await) });
             }
-            GossipMsg::Invite { seconds, uses, reply } => context.spawn(async move {
-                reply.send(federation.invite(seconds, uses, deadline).await);
+            GossipMsg::Invite { seconds, uses, role, reply } => context.spawn(async move {
+                reply.send(federation.invite(seconds, uses, role, deadline).await);
             }),
             GossipMsg::Join { line, reply } => context.spawn(async move {
                 reply.send(federation.join(&line, deadline).await);
@@ -127,6 +127,12 @@ impl Actor for GossipActor {
             }),
             GossipMsg::Remove { node_id, reply } => context.spawn(async move {
                 reply.send(federation.remove(node_id).await);
+            }),
+            GossipMsg::Block { node_id, is_blocked, reply } => context.spawn(async move {
+                reply.send(federation.block(node_id, is_blocked).await);
+            }),
+            GossipMsg::Rename { name, reply } => context.spawn(async move {
+                reply.send(federation.rename(name).await);
             }),
             GossipMsg::ForgetEvidence { reply } => context.spawn(async move {
                 let forgotten = federation.change(|kept| {

@@ -9,6 +9,7 @@ use bizra_domain::federation::{
     CONTENT_BYTES_MAX, PAGE_MAX, PATTERN_ID_CHARS_MAX, Proposal, ProposalDraft, ProposalError,
     ProposalId, ProposalOutcome, ProposalRange, RecordedProposal, elevation_min,
 };
+use bizra_domain::gossip::roster::MemberRole;
 use bizra_domain::gossip::{FederationError, GossipMode, NearbyNode, Peer};
 use bizra_domain::rate::ClientAddr;
 use bizra_proof::envelope::timestamp_text;
@@ -46,6 +47,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
                 routes!(leave),
                 routes!(remove),
                 routes!(forgive),
+                routes!(block, unblock),
+                routes!(rename),
             ],
         ),
     ]
@@ -65,6 +68,9 @@ pub(super) struct FederationStatus {
     /// The node's name in the network; null without one.
     #[schema(required)]
     peer_id: Option<String>,
+    /// Its rights among the members; null while it is alone.
+    #[schema(required)]
+    role: Option<MemberRole>,
     /// Where it listens to others.
     listen_addrs: Vec<String>,
     /// The port for others, as configured; open only if `connected`.
@@ -124,6 +130,7 @@ pub(super) async fn status(
         mode: view.mode,
         node_id: active.node_id.to_hex(),
         peer_id: view.peer_id,
+        role: view.role,
         listen_addrs: view.listen_addrs,
         gossip_port: view.port,
         peers: view.peers.len(),
@@ -179,6 +186,8 @@ pub(super) struct InviteRequest {
     /// How many nodes it admits; one unless told otherwise.
     #[schema(minimum = 1, maximum = 15, default = 1)]
     uses: Option<u32>,
+    /// Their rights; `member` unless told otherwise.
+    role: Option<MemberRole>,
 }
 
 /// An invitation.
@@ -194,7 +203,7 @@ pub(super) struct InvitationMade {
 
 /// Makes an invitation.
 ///
-/// The first one opens the port for other nodes.
+/// The first one opens the port for other nodes, and makes this node an admin. Only admins invite (`NOT_ADMIN`).
 #[utoipa::path(
     post,
     path = "/api/v1/federation/invitations",
@@ -214,7 +223,11 @@ pub(super) async fn invite(
     };
     range("seconds", seconds, INVITATION_SECONDS_MAX)?;
     range("uses", uses, INVITATION_USES_MAX)?;
-    let made = app.handles.gossip.invite(deadline, seconds, uses).await??;
+    let made = app
+        .handles
+        .gossip
+        .invite(deadline, seconds, uses, request.role.unwrap_or_default())
+        .await??;
     let expires_at = timestamp_text(made.expires_ms);
     Ok(Json(InvitationMade { invitation: made.line, expires_at, uses: made.uses }))
 }
@@ -272,7 +285,8 @@ pub(super) async fn leave(
 
 /// Removes another member.
 ///
-/// Every other one learns it within seconds, and none speaks with it any more.
+/// Those it invited are removed with it. Every other one learns it within seconds, and none speaks with them any more.
+/// Only admins remove (`NOT_ADMIN`).
 #[utoipa::path(
     delete,
     path = "/api/v1/federation/peers/{id}",
@@ -288,9 +302,7 @@ pub(super) async fn remove(
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<Peer>, ApiError> {
-    let Path(id) = id?;
-    let id = NodeId::from_hex(&id).map_err(|error| invalid_hex("id", &error))?;
-    Ok(Json(app.handles.gossip.remove(deadline, id).await??))
+    Ok(Json(app.handles.gossip.remove(deadline, node_id(id)?).await??))
 }
 
 /// Forgives another member.
@@ -310,9 +322,65 @@ pub(super) async fn forgive(
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<Peer>, ApiError> {
-    let Path(id) = id?;
-    let id = NodeId::from_hex(&id).map_err(|error| invalid_hex("id", &error))?;
-    Ok(Json(app.handles.gossip.forgive(deadline, id).await??))
+    Ok(Json(app.handles.gossip.forgive(deadline, node_id(id)?).await??))
+}
+
+/// Blocks another member on this node.
+///
+/// This node neither asks nor answers it, in any protocol. That needs no role and no quorum, also for a validator.
+#[utoipa::path(
+    post,
+    path = "/api/v1/federation/peers/{id}/block",
+    params(("id" = NodeIdHex, Path, description = "Id of the node.")),
+    responses((status = 200, body = Peer), (status = 404, description = "There is no such member.")),
+)]
+pub(super) async fn block(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    id: Result<Path<String>, PathRejection>,
+) -> Result<Json<Peer>, ApiError> {
+    Ok(Json(app.handles.gossip.block(deadline, node_id(id)?, true).await??))
+}
+
+/// Unblocks another member.
+#[utoipa::path(
+    delete,
+    path = "/api/v1/federation/peers/{id}/block",
+    params(("id" = NodeIdHex, Path, description = "Id of the node.")),
+    responses((status = 200, body = Peer), (status = 404, description = "There is no such member.")),
+)]
+pub(super) async fn unblock(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    id: Result<Path<String>, PathRejection>,
+) -> Result<Json<Peer>, ApiError> {
+    Ok(Json(app.handles.gossip.block(deadline, node_id(id)?, false).await??))
+}
+
+fn node_id(path: Result<Path<String>, PathRejection>) -> Result<NodeId, ApiError> {
+    NodeId::from_hex(&path?).map_err(|error| invalid_hex("id", &error))
+}
+
+/// The name of this machine.
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
+#[schema(examples(json!({ "name": "office-gpu" })))]
+pub(super) struct MachineName {
+    /// Shown to members in place of the host name.
+    #[schema(min_length = 1, max_length = 64)]
+    name: String,
+}
+
+/// Renames this machine.
+///
+/// Members see the new name within seconds.
+#[utoipa::path(post, path = "/api/v1/federation/name", request_body = MachineName, responses((status = 200, body = MachineName)))]
+pub(super) async fn rename(
+    State(app): State<App>,
+    RequestDeadline(deadline): RequestDeadline,
+    Body(request): Body<MachineName>,
+) -> Result<Json<MachineName>, ApiError> {
+    app.handles.gossip.rename(deadline, request.name.clone()).await??;
+    Ok(Json(request))
 }
 
 impl From<FederationError> for ApiError {
@@ -325,6 +393,8 @@ impl From<FederationError> for ApiError {
             FederationError::Member => Self::new(StatusCode::CONFLICT, "ALREADY_MEMBER", text),
             FederationError::Validator(_) => Self::new(StatusCode::CONFLICT, "IS_VALIDATOR", text),
             FederationError::Unknown(_) => Self::new(StatusCode::NOT_FOUND, "PEER_UNKNOWN", text),
+            FederationError::NotAdmin => Self::forbidden("NOT_ADMIN", text),
+            FederationError::Name => Self::invalid("INVALID_NAME", text).with_details("$.name"),
             FederationError::Refused(_) => Self::forbidden("FEDERATION_REFUSED", text),
             FederationError::Unavailable(_) => Self::unavailable("FEDERATION_UNAVAILABLE", text),
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bizra_config::Config;
-use bizra_domain::gossip::roster::{MemberCard, Roster, transport_key};
+use bizra_domain::gossip::roster::{MemberCard, MemberRole, Roster, transport_key};
 use bizra_domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel, WORK, WorkPiece, WorkRequest,
 };
@@ -62,8 +62,14 @@ async fn machine(last: u8, has_model: bool) -> Machine {
 
 impl Machine {
     async fn invite(&self, uses: u32) -> String {
-        let (status, made) =
-            self.client.post("/federation/invitations", &json!({ "uses": uses })).await;
+        self.invite_as(MemberRole::Member, uses).await
+    }
+
+    async fn invite_as(&self, role: MemberRole, uses: u32) -> String {
+        let (status, made) = self
+            .client
+            .post("/federation/invitations", &json!({ "uses": uses, "role": role }))
+            .await;
         assert_eq!(status, 200, "{made}");
         made["invitation"].as_str().unwrap().to_owned()
     }
@@ -168,7 +174,7 @@ async fn a_laptop_uses_the_model_of_a_desktop_and_proves_whose_answer_it_is() {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_find_each_other_and_who_is_removed_is_refused_everywhere() {
     let (one, two, three) = tokio::join!(machine(5, false), machine(6, false), machine(7, false));
-    let invitation = one.invite(2).await;
+    let invitation = one.invite_as(MemberRole::Admin, 2).await;
     for other in [&two, &three] {
         assert_eq!(other.join(&invitation).await.0, 200);
     }
@@ -194,18 +200,21 @@ async fn a_machine_that_came_back_stays_although_a_member_knows_only_that_it_lef
     assert_eq!(laptop.client.post("/federation/leave", &json!({})).await.0, 200);
     // A third member invites it again, and tells the host nothing of it yet.
     let friend = Stranger::new(14);
-    let of_host = Invitation::from_line(&host.invite(1).await).unwrap();
+    let of_host = Invitation::from_line(&host.invite_as(MemberRole::Admin, 1).await).unwrap();
     let join = Question::Join { secret: of_host.secret.clone(), card: friend.card().await };
     let mut questions = friend.network.accept(MEMBERSHIP).unwrap();
     let Answer::Done { members } = friend.ask(&of_host, &join).await else { panic!("refused") };
     let (roster, is_told) = (RefCell::new(Roster::default()), Cell::new(false));
-    roster.borrow_mut().merge(members);
+    *roster.borrow_mut() = Roster::adopt(members);
     let own = friend.network.peer_id();
     let answering = async {
         while let Some((from, mut frames)) = questions.next().await {
             let Ok(question) = frames.receive_question().await else { continue };
             let answer = if let Question::Join { card, .. } = question {
-                roster.borrow_mut().admit(card, &own, clock::shown_ms()).unwrap();
+                roster
+                    .borrow_mut()
+                    .admit(card, MemberRole::Member, &friend.key, clock::shown_ms())
+                    .unwrap();
                 Answer::Done { members: roster.borrow().entries() }
             } else {
                 let is_told = is_told.get() && from == of_host.peer_id;
@@ -240,7 +249,7 @@ async fn a_machine_that_came_back_stays_although_a_member_knows_only_that_it_lef
         let laptop_id = status["node_id"].as_str().unwrap().to_owned();
         let entries = roster.borrow().entries();
         let entry = entries.iter().find(|it| it.card.public_key.starts_with(&laptop_id)).unwrap();
-        roster.borrow_mut().remove(&entry.card.peer_id, &own, clock::shown_ms()).unwrap();
+        roster.borrow_mut().remove(&entry.card.peer_id, &friend.key, clock::shown_ms()).unwrap();
         laptop.until("its removal", <[Value]>::is_empty).await;
     };
     tokio::select! {
@@ -261,7 +270,12 @@ async fn a_question_is_sent_once_whatever_happens_to_its_answer() {
         }
     };
     let (peer_id, addresses) = (asked.network.peer_id(), asked.network.addresses().await);
-    let asking = asker.network.ask::<Answer>(&peer_id, &addresses, MEMBERSHIP, &Question::Leave);
+    let asking = asker.network.ask::<Answer>(
+        &peer_id,
+        &addresses,
+        MEMBERSHIP,
+        &Question::Leave { entry: None },
+    );
     let answer = tokio::select! {
         () = leaving => panic!("the network ended"),
         answer = asking => answer.map(|(answer, _)| answer),
@@ -351,7 +365,12 @@ async fn who_connects_and_says_nothing_keeps_nobody_else_away() {
         std::future::pending::<()>().await;
     };
     let (peer_id, addresses) = (asked.network.peer_id(), asked.network.addresses().await);
-    let asking = friend.network.ask::<Answer>(&peer_id, &addresses, MEMBERSHIP, &Question::Leave);
+    let asking = friend.network.ask::<Answer>(
+        &peer_id,
+        &addresses,
+        MEMBERSHIP,
+        &Question::Leave { entry: None },
+    );
     tokio::select! {
         () = answering => {}
         answer = asking => assert!(answer.is_ok(), "{answer:?}"),
@@ -467,7 +486,7 @@ async fn who_was_not_invited_gets_nothing() {
     forged.name = "somebody else".to_owned();
     for question in [
         Question::Sync { digest: String::new() },
-        Question::Leave,
+        Question::Leave { entry: None },
         Question::Removed,
         join(&"00".repeat(16), &card),
         join(&invitation.secret, &forged),

@@ -146,11 +146,19 @@ pub(super) enum Command {
         invitation: Vec<String>,
     },
     /// List the other machines of the federation, how they are, and which models they offer
-    Peers,
-    /// Remove another machine from the federation
+    Peers {
+        #[command(subcommand)]
+        command: Option<PeersCommand>,
+    },
+    /// Remove another machine, and those it invited, from the federation; for admins
     Remove {
         /// Its name or node id, as peers prints it
         node: String,
+    },
+    /// Set the name by which other machines know this one
+    Rename {
+        /// The new name
+        name: String,
     },
     /// Trust another machine again whose answers were not what they said
     Forgive {
@@ -489,11 +497,28 @@ pub(super) enum KeystoreCommand {
     },
 }
 
+#[derive(Debug, Subcommand)]
+pub(super) enum PeersCommand {
+    /// Refuse another machine on this node alone; needs no admin, and works for validators too
+    Block {
+        /// Its name or node id, as peers prints it
+        node: String,
+    },
+    /// Speak with a blocked machine again
+    Unblock {
+        /// Its name or node id, as peers prints it
+        node: String,
+    },
+}
+
 #[derive(Debug, Args)]
 pub(super) struct InviteArgs {
     /// How long the invitation admits
     #[arg(long = "for", value_name = "TIME", default_value = "15m", value_parser = parse_duration)]
     pub(super) duration: Duration,
+    /// Let those who join invite and remove others too [default: they only use and offer models]
+    #[arg(long)]
+    pub(super) admin: bool,
     /// How many machines it admits, at most 15
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(super) uses: u32,

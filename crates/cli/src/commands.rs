@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 
 use crate::args::{
     ActorsArgs, ActorsCommand, AskedAgainArgs, AuditCommand, BizraArgs, ChaosArgs, Command,
-    CommonArgs, ConstitutionCommand, EnvelopeCommand, GatesCommand, LogCommand,
+    CommonArgs, ConstitutionCommand, EnvelopeCommand, GatesCommand, LogCommand, PeersCommand,
 };
 use crate::chaos::ChaosPlan;
 use crate::client::{NodeClient, NodeTarget};
@@ -110,8 +110,19 @@ async fn carry_out(
         Command::Join { invitation } => {
             federation::join(&invitation.join(" "), &target.client()?, say).await
         }
-        Command::Peers => federation::peers(&target.client()?, say).await,
+        Command::Peers { command: None } => federation::peers(&target.client()?, say).await,
+        Command::Peers { command: Some(PeersCommand::Block { node }) } => {
+            federation::block(&node, true, &target.client()?, say).await
+        }
+        Command::Peers { command: Some(PeersCommand::Unblock { node }) } => {
+            federation::block(&node, false, &target.client()?, say).await
+        }
         Command::Forgive { node } => federation::forgive(&node, &target.client()?, say).await,
+        Command::Rename { name } => {
+            let renamed =
+                target.client()?.post(&["federation", "name"], &json!({ "name": name })).await?;
+            say.answer(&renamed, show::fields)
+        }
         Command::Remove { node } => federation::remove(&node, &target.client()?, say).await,
         Command::Compare { model, prompts } => {
             crate::compare::run(&model, prompts, &target.client()?, say).await

@@ -80,9 +80,9 @@ pub(super) async fn invite(
     client: &NodeClient,
     say: &mut Say<'_>,
 ) -> Result<u8, CliError> {
-    let InviteArgs { duration, uses, wait } = args;
+    let InviteArgs { duration, admin, uses, wait } = args;
     let known = client.get(&["federation", "peers"]).await?;
-    let body = json!({ "seconds": duration.as_secs().max(1), "uses": uses });
+    let body = json!({ "seconds": duration.as_secs().max(1), "uses": uses, "role": admin.then_some("admin") });
     let made = client.post(&["federation", "invitations"], &body).await?;
     say.answer(&made, |made| format!("bizra join {}\n", show::plain(&made["invitation"])))?;
     if !say.is_json {
@@ -155,9 +155,34 @@ pub(super) async fn remove(
     client: &NodeClient,
     say: &mut Say<'_>,
 ) -> Result<u8, CliError> {
-    let node_id = find_member(node, client).await?;
+    let peers =
+        async || Ok::<_, CliError>(client.get(&["federation", "peers"]).await?["peers"].take());
+    let before = peers().await?;
+    let node_id = find_among(node, &before)?;
     let removed = client.delete(&["federation", "peers", &node_id]).await?;
-    say.answer(&removed, |removed| format!("{} is removed.\n", named(removed)))
+    let after = peers().await?;
+    let stays = |peer: &Value| {
+        after.as_array().into_iter().flatten().any(|it| it["peer_id"] == peer["peer_id"])
+    };
+    let gone = before.as_array().into_iter().flatten().filter(|peer| !stays(peer));
+    let gone: String = gone.map(|peer| format!("{} is removed.\n", named(peer))).collect();
+    say.answer(&removed, |_| gone.clone())
+}
+
+/// Blocks or unblocks a member on this node.
+pub(super) async fn block(
+    node: &str,
+    is_blocked: bool,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let node_id = find_member(node, client).await?;
+    let path = ["federation", "peers", &node_id, "block"];
+    let (peer, state) = match is_blocked {
+        true => (client.post(&path, &json!({})).await?, "blocked on this node"),
+        false => (client.delete(&path).await?, "no longer blocked"),
+    };
+    say.answer(&peer, |peer| format!("{} is {state}.\n", named(peer)))
 }
 
 /// Trusts a member again.
@@ -255,8 +280,10 @@ fn verdict(value: &Value) -> Value {
 }
 
 pub(super) fn show_peers(answer: &Value) -> String {
-    let header = ["NAME", "STATE", "RTT MS", "TRUST", "MODELS", "NODE ID", "NOTE"];
-    let keys = ["name", "state", "rtt_ms", "score", "models", "node_id", "note"];
+    let header =
+        ["NAME", "STATE", "ROLE", "INVITED BY", "RTT MS", "TRUST", "MODELS", "NODE ID", "NOTE"];
+    let keys =
+        ["name", "state", "role", "invited_by", "rtt_ms", "score", "models", "node_id", "note"];
     show::rows(&answer["peers"], &header, &keys)
 }
 

@@ -4,6 +4,8 @@ use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use crate::gossip::roster::MemberRole;
+
 pub mod checks;
 pub mod roster;
 #[cfg(test)]
@@ -73,6 +75,14 @@ pub struct Peer {
     /// Its name in the network.
     #[schema(required)]
     pub peer_id: Option<String>,
+    /// Its rights.
+    pub role: MemberRole,
+    /// Name of the machine that invited it; null for the founder, or if that machine is forgotten.
+    #[schema(required)]
+    pub invited_by: Option<String>,
+    /// Whether this node refuses to speak with it.
+    #[serde(rename = "blocked")]
+    pub is_blocked: bool,
     /// Where it was reached.
     pub address: String,
     /// `alive`, `suspect` (it did not answer just now) or `dead` (nor did it before).
@@ -127,8 +137,18 @@ pub enum FederationError {
     #[error("this node belongs to a federation already; bizra leave ends that")]
     Member,
     /// The member has a vote, which no single other one can take away.
-    #[error("{0} is a validator; first more than half of them must run: bizra vote expel {0}")]
+    #[error(
+        "{0} is a validator; first more than half of them must run: bizra vote expel {0}. This node alone can shut it out at once: bizra peers block {0}"
+    )]
     Validator(String),
+    /// The change needs an admin.
+    #[error(
+        "only an admin invites and removes, and this node joined as an ordinary member; bizra peers shows the admins, and bizra peers block shuts a member out of this node alone"
+    )]
+    NotAdmin,
+    /// The name cannot be that of a machine.
+    #[error("a machine's name has 1 to 64 printable characters")]
+    Name,
     /// There is no such member.
     #[error("no member {0}; bizra peers lists them")]
     Unknown(String),
@@ -162,6 +182,8 @@ pub struct NetworkView {
     pub port: u16,
     /// The node's name in the network, once it has one.
     pub peer_id: Option<String>,
+    /// Its rights among the members; `None` while it is alone.
+    pub role: Option<MemberRole>,
     /// Where it listens to others.
     pub listen_addrs: Vec<String>,
     /// Rounds of gossip since the node started.
@@ -182,6 +204,7 @@ impl NetworkView {
             is_connected: false,
             port,
             peer_id: None,
+            role: None,
             listen_addrs: Vec::new(),
             round: 0,
             refused: 0,

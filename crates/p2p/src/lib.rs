@@ -6,6 +6,7 @@
 //! The swarm has a task of its own. When that ends, [`P2pNetwork::is_running`] says so.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
+use std::collections::HashSet;
 use std::error::Error;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -13,6 +14,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bizra_domain::gossip::PeerTrouble;
 use bytes::Bytes;
 use driver::{Behaviour, SwarmCommand, SwarmDriver};
@@ -111,6 +113,7 @@ pub struct P2pNetwork {
     listening: watch::Receiver<Vec<Multiaddr>>,
     neighbours: Neighbours,
     served: Served,
+    blocked: Blocked,
     paths: Paths,
     peer_id: PeerId,
     port: u16,
@@ -206,6 +209,7 @@ impl P2pNetwork {
             listening,
             neighbours,
             served,
+            blocked: Blocked::default(),
             paths,
             peer_id,
             port,
@@ -271,7 +275,7 @@ impl P2pNetwork {
     /// [`P2pError::Ended`] if somebody takes them already.
     pub fn accept(&self, protocol: &'static str) -> Result<IncomingFrames, P2pError> {
         let streams = self.control.clone().accept(StreamProtocol::new(protocol));
-        Ok(IncomingFrames(streams.map_err(|_| P2pError::Ended)?))
+        Ok(IncomingFrames(streams.map_err(|_| P2pError::Ended)?, Arc::clone(&self.blocked)))
     }
 
     /// Asks a peer, over the connection that there is or a new one to one of `addresses`. Returns the
@@ -313,6 +317,11 @@ impl P2pNetwork {
         let unreachable = |reason| P2pError::Unreachable(PeerTrouble::Other, reason);
         let peer: PeerId =
             peer_id.parse().map_err(|_| unreachable(format!("{peer_id} is no peer id")))?;
+        if self.blocked.load().contains(&peer) {
+            return Err(unreachable(
+                "it is blocked on this node; bizra peers unblock ends that".to_owned(),
+            ));
+        }
         let opened = async {
             let told = addresses.iter().filter_map(|it| it.parse().ok());
             let mut addresses = self.neighbours.addresses_of(&peer);
@@ -337,7 +346,15 @@ impl P2pNetwork {
 
     /// Says who belongs to the federation: for them the node passes connections on.
     pub fn set_members<'a>(&self, peer_ids: impl Iterator<Item = &'a str>) {
-        self.served.set(peer_ids.filter_map(|it| it.parse().ok()).collect());
+        let blocked = self.blocked.load();
+        self.served.set(
+            peer_ids.filter_map(|it| it.parse().ok()).filter(|it| !blocked.contains(it)).collect(),
+        );
+    }
+
+    /// Refuses new streams from and to these peers, and allows those of all others.
+    pub fn set_blocked<'a>(&self, peer_ids: impl Iterator<Item = &'a String>) {
+        self.blocked.store(Arc::new(peer_ids.filter_map(|it| it.parse().ok()).collect()));
     }
 
     /// Has a member that is connected pass connections of others to this node. Asked again, it changes nothing.
@@ -507,7 +524,10 @@ fn shown(address: &Multiaddr) -> String {
 }
 
 /// Streams that others open.
-pub struct IncomingFrames(stream::IncomingStreams);
+pub struct IncomingFrames(stream::IncomingStreams, Blocked);
+
+/// Peers with which no stream of any protocol is opened or accepted.
+type Blocked = Arc<ArcSwap<HashSet<PeerId>>>;
 
 impl std::fmt::Debug for IncomingFrames {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -518,8 +538,12 @@ impl std::fmt::Debug for IncomingFrames {
 impl IncomingFrames {
     /// The next one with the peer id of who opened it; `None` when the network has ended.
     pub async fn next(&mut self) -> Option<(String, FrameStream)> {
-        let (peer, stream) = self.0.next().await?;
-        Some((peer.to_string(), FrameStream::new(stream)))
+        loop {
+            let (peer, stream) = self.0.next().await?;
+            if !self.1.load().contains(&peer) {
+                return Some((peer.to_string(), FrameStream::new(stream)));
+            }
+        }
     }
 }
 

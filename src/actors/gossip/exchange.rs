@@ -239,7 +239,7 @@ impl Federation {
                 "it answers something else".to_owned(),
             ),
             Ok(Answer::Done { members }) => {
-                self.merge(&network, members).await;
+                self.merge(&network, &card.peer_id, members).await;
                 // Whoever took this node in again tells it.
                 let reason = "it does not know yet that this node has come back".to_owned();
                 self.miss(&network, &card, PeerTrouble::Other, reason);
@@ -264,7 +264,7 @@ impl Federation {
             network.add_observed_address(&address);
         }
         if let Some(members) = state.members.take() {
-            self.merge(network, members).await;
+            self.merge(network, &card.peer_id, members).await;
         }
         let roster = self.roster().await;
         // It may have been removed meanwhile, or have a new card.
@@ -330,7 +330,7 @@ impl Federation {
         }
     }
 
-    async fn merge(&self, network: &P2pNetwork, mut members: Vec<Member>) {
+    async fn merge(&self, network: &P2pNetwork, from: &str, mut members: Vec<Member>) {
         members.retain(|entry| entry.version <= clock::shown_ms() + AHEAD_MS_MAX);
         let has_vote = self.voters().await;
         members.retain(|entry| entry.is_member || !has_vote(&entry.card.peer_id));
@@ -338,7 +338,8 @@ impl Federation {
         self.look_for_twin(&own, &members).await;
         let merged = self.change(|kept| {
             let mut roster = kept.roster.clone();
-            let changes = roster.merge(members);
+            let mut changes = roster.merge(members, from);
+            changes.extend(roster.remove_orphans(has_vote));
             if roster.member(&own).is_some() {
                 if changes.iter().any(|change| matches!(change, RosterChange::Left(_))) {
                     kept.forget_invitations();
@@ -427,7 +428,7 @@ impl Federation {
         let (secret, card) = match question {
             Question::Join { secret, card } => (secret, card),
             Question::Sync { digest } => return self.state_for(from, &digest).await,
-            Question::Removed if self.roster().await.member(from).is_some() => {
+            Question::Removed if self.roster().await.is_admin(from) => {
                 let own =
                     self.network.borrow().as_ref().map(P2pNetwork::peer_id).unwrap_or_default();
                 if self.voters().await(&own) {
@@ -436,22 +437,36 @@ impl Federation {
                 self.be_removed().await;
                 return Answer::Done { members: Vec::new() };
             }
-            Question::Removed => return refused("it is no member".to_owned()),
+            Question::Removed => return refused("it is no admin".to_owned()),
             Question::Acknowledge { receipt } => {
                 let signed = self.countersign(from, *receipt).await;
                 return signed.unwrap_or_else(|| refused("the receipt does not hold".to_owned()));
             }
-            Question::Leave => {
+            Question::Leave { entry } => {
                 let left = self.change(|kept| {
-                    let now = clock::shown_ms();
-                    Ok(kept.roster.remove(from, from, now))
+                    let Some(known) = kept.roster.member(from).cloned() else {
+                        return Ok(Vec::new());
+                    };
+                    // An earlier version signs nothing. Its members are admins, whose own word counts.
+                    let unsigned = || Member {
+                        is_member: false,
+                        version: known.version + 1,
+                        by: from.to_owned(),
+                        signature: None,
+                        ..known
+                    };
+                    let entry = entry.map_or_else(unsigned, |entry| *entry);
+                    let is_own = entry.card.peer_id == from
+                        && !entry.is_member
+                        && entry.version <= clock::shown_ms() + AHEAD_MS_MAX;
+                    Ok(if is_own { kept.roster.merge(vec![entry], from) } else { Vec::new() })
                 });
                 return match left.await {
-                    Ok(Some(member)) => {
-                        self.publish(vec![RosterChange::Left(member.card)]);
+                    Ok(changes) if changes.is_empty() => refused("it is no member".to_owned()),
+                    Ok(changes) => {
+                        self.publish(changes);
                         Answer::Done { members: Vec::new() }
                     }
-                    Ok(None) => refused("it is no member".to_owned()),
                     Err(error) => refused(error.to_string()),
                 };
             }
@@ -467,12 +482,13 @@ impl Federation {
     async fn state_for(&self, from: &str, digest: &str) -> Answer {
         let roster = self.roster().await;
         if roster.member(from).is_none() {
-            let mut members = roster.entries();
-            members.retain(|entry| entry.card.peer_id == from);
-            if members.is_empty() {
+            let Some(own) = roster.entry(from) else {
                 let reason = "it is no member of this node's federation".to_owned();
                 return Answer::Refused { reason };
-            }
+            };
+            let mut members = roster.entries();
+            // A removal that nobody signed follows from one that an admin did.
+            members.retain(|entry| entry == own || own.signature.is_none() && !entry.is_member);
             return Answer::Done { members };
         }
         if let Some(sight) = self.sights().get_mut(from) {

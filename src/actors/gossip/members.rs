@@ -1,13 +1,13 @@
 //! The members, and what changes them: invitations, joining, leaving, removal.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::gossip::checks::CheckRecord;
 use bizra_domain::gossip::roster::{
-    ADDRESSES_MAX, MemberCard, Roster, RosterChange, transport_key,
+    ADDRESSES_MAX, Member, MemberCard, MemberRole, Roster, RosterChange, transport_key,
 };
 use bizra_domain::gossip::wire::{
     Answer, Invitation, MEMBERSHIP, PeerState, Question, SharedModel,
@@ -21,7 +21,7 @@ use bizra_p2p::{P2pError, P2pNetwork, multiaddress};
 use bizra_proof::bytes::{from_hex, to_hex};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{KeyUse, NodeKey};
+use bizra_proof::identity::{KeyUse, NodeKey, is_label};
 use bizra_store::KeptChain;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -67,6 +67,12 @@ pub(super) struct Kept {
     term: u64,
     #[serde(default)]
     invited_to: Option<Digest>,
+    /// Peer ids that this node refuses to speak with.
+    #[serde(default)]
+    blocked: BTreeSet<String>,
+    /// The name that the owner gave this machine.
+    #[serde(default)]
+    name: Option<String>,
 }
 
 /// A port, and the one that was configured when it was taken.
@@ -80,6 +86,11 @@ impl Kept {
     /// Lets nobody in by an invitation that was made before: whoever is removed may know it.
     pub(super) fn forget_invitations(&mut self) {
         self.invitations.clear();
+    }
+
+    /// The key of the transport, which signs roster entries.
+    pub(super) fn key(&self) -> Result<NodeKey, FederationError> {
+        Ok(NodeKey::from_secret(&from_hex(&self.secret.0).map_err(unavailable)?))
     }
 
     /// Whether there are other members, or somebody may still come.
@@ -106,6 +117,8 @@ struct OpenInvitation {
     digest: String,
     expires_ms: i64,
     uses: u32,
+    #[serde(default)]
+    role: MemberRole,
 }
 
 /// How another member was seen by this incarnation.
@@ -188,6 +201,7 @@ impl Federation {
 
     /// Tells other actors what has changed, if anything has.
     fn show(&self, kept: &Kept) {
+        self.network.borrow().iter().for_each(|network| network.set_blocked(kept.blocked.iter()));
         let view = from_hex(&kept.secret.0).ok().map(|secret| MemberView {
             term: kept.term,
             key: Arc::new(NodeKey::from_secret(&secret)),
@@ -220,7 +234,7 @@ impl Federation {
     /// Tells the router who may have models and cannot be asked now: nobody else must stand in for them by a demo.
     pub(super) async fn note_away(&self) {
         let Some(own) = self.network.borrow().as_ref().map(P2pNetwork::peer_id) else { return };
-        let roster = self.roster().await;
+        let Kept { roster, blocked, .. } = self.kept.lock().await.clone();
         let sights = self.sights();
         let is_away = |card: &MemberCard| {
             let sight = sights.get(&card.peer_id);
@@ -229,7 +243,10 @@ impl Federation {
                 None => card.peer_id != own,
             }
         };
-        let away = roster.members().map(|member| &member.card).filter(|card| is_away(card));
+        let away = roster
+            .members()
+            .map(|member| &member.card)
+            .filter(|card| is_away(card) && !blocked.contains(&card.peer_id));
         if let Some(place) = self.actor.places.first() {
             place.set_away(away.map(|card| card.name.clone()).collect());
         }
@@ -292,6 +309,7 @@ impl Federation {
         if self.actor.config.mdns {
             network.look_around();
         }
+        network.set_blocked(kept.blocked.iter());
         self.network.send_replace(Some(network.clone()));
         Ok(network)
     }
@@ -319,10 +337,6 @@ impl Federation {
 
     pub(super) async fn roster(&self) -> Roster {
         self.kept.lock().await.roster.clone()
-    }
-
-    async fn checks(&self) -> BTreeMap<String, CheckRecord> {
-        self.kept.lock().await.checks.clone()
     }
 
     /// What checks found of the answers of one member.
@@ -360,24 +374,25 @@ impl Federation {
         let active = active.ok_or_else(|| unavailable("no identity is active"))?.public_key;
         let kept = self.kept.lock().await.clone();
         let known = kept.roster.member(&peer_id).map(|member| &member.card);
+        let name = kept.name.clone().unwrap_or_else(|| machine_name(&active.node_id()));
         if let Some(card) = known
             && card.public_key == active.to_hex()
             && card.addresses == addresses
+            && card.name == name
         {
             return Ok(card.clone());
         }
         let mut card = MemberCard {
             public_key: active.to_hex(),
             peer_id,
-            name: machine_name(&active.node_id()),
+            name,
             addresses,
             version: now_ms().max(known.map_or(0, |card| card.version + 1)),
             signature: String::new(),
             transport_signature: String::new(),
         };
         let statement = Bytes::from(card.statement().map_err(unavailable)?);
-        let transport = NodeKey::from_secret(&from_hex(&kept.secret.0).map_err(unavailable)?);
-        card.transport_signature = transport.sign(KeyUse::Member, &statement).signature.to_hex();
+        card.transport_signature = kept.key()?.sign(KeyUse::Member, &statement).signature.to_hex();
         let signed = self.actor.identity.sign(deadline, KeyUse::Member, vec![statement]).await;
         let signed = signed.map_err(unavailable)?.map_err(unavailable)?.into_iter().next();
         let signed = signed.filter(|signed| signed.public_key == active);
@@ -390,6 +405,7 @@ impl Federation {
         &self,
         seconds: u32,
         uses: u32,
+        role: MemberRole,
         deadline: Deadline,
     ) -> Result<MadeInvitation, FederationError> {
         let _opening = self.opening.lock().await;
@@ -407,16 +423,21 @@ impl Federation {
         };
         let digest = domain_separated_digest(invitation.secret.as_bytes()).to_hex();
         self.change(|kept| {
-            let by = card.peer_id.clone();
-            if kept.roster.member(&by).is_none_or(|known| known.card != card) {
-                kept.roster.admit(card, &by, now_ms()).map_err(unavailable)?;
+            if kept.roster.is_admin(&card.peer_id) {
+                kept.roster.renew(card).map_err(unavailable)?;
+            } else if kept.roster.members().count() <= 1 {
+                // It founds a federation, or is the last of one.
+                let key = kept.key()?;
+                kept.roster.admit(card, MemberRole::Admin, &key, now_ms()).map_err(unavailable)?;
+            } else {
+                return Err(FederationError::NotAdmin);
             }
             kept.invitations.retain(|it| it.expires_ms > clock::now_ms());
             kept.invitations.sort_by_key(|it| it.expires_ms);
             while kept.invitations.len() >= INVITATIONS_MAX {
                 kept.invitations.remove(0);
             }
-            kept.invitations.push(OpenInvitation { digest, expires_ms, uses });
+            kept.invitations.push(OpenInvitation { digest, expires_ms, uses, role });
             Ok(())
         })
         .await?;
@@ -458,12 +479,15 @@ impl Federation {
         let own = network.peer_id();
         let changes = self
             .change(|kept| {
-                let mut roster = Roster::default();
-                let changes = roster.merge(members);
+                let roster = Roster::adopt(members);
+                let changes: Vec<_> =
+                    roster.members().map(|it| RosterChange::Joined(it.card.clone())).collect();
                 if roster.member(&own).is_none() || roster.member(peer_id).is_none() {
                     return Err(unavailable("the other node sent no usable list of members"));
                 }
                 kept.roster = roster;
+                // They were made as the admin of another federation.
+                kept.forget_invitations();
                 (kept.term, kept.invited_to) = (kept.term + 1, invitation.genesis);
                 Ok(changes)
             })
@@ -478,11 +502,14 @@ impl Federation {
         let network = self.network.borrow().clone();
         // A copy must not speak for the original.
         if let Some(network) = network.filter(|_| self.actor.store.copied_ms().is_none()) {
-            let (own, roster) = (network.peer_id(), self.roster().await);
-            let told = roster.members().filter(|it| it.card.peer_id != own).map(async |member| {
+            let (own, mut kept) = (network.peer_id(), self.kept.lock().await.clone());
+            let key = kept.key()?;
+            let leave =
+                Question::Leave { entry: kept.roster.remove(&own, &key, now_ms()).map(Box::new) };
+            let told = kept.roster.members().map(async |member| {
                 // Who is away learns it from the others.
                 let card = &member.card;
-                let _ = ask(&network, &card.peer_id, &card.addresses, &Question::Leave).await;
+                let _ = ask(&network, &card.peer_id, &card.addresses, &leave).await;
             });
             futures_util::future::join_all(told).await;
         }
@@ -508,28 +535,85 @@ impl Federation {
         Ok(())
     }
 
+    /// The member with this node id, and its peer id.
+    async fn peer(&self, node_id: NodeId) -> Result<(Peer, String), FederationError> {
+        let peers =
+            self.view().await.peers.into_iter().filter(|peer| peer.node_id == node_id.to_hex());
+        // A machine that was restored is there twice.
+        let peer = peers
+            .min_by_key(|peer| peer.last_seen)
+            .ok_or_else(|| FederationError::Unknown(node_id.to_hex()))?;
+        let peer_id = peer.peer_id.clone().unwrap_or_default();
+        Ok((peer, peer_id))
+    }
+
     pub(super) async fn remove(&self, node_id: NodeId) -> Result<Peer, FederationError> {
         let unknown = || FederationError::Unknown(node_id.to_hex());
-        let peers = self.view().await.peers;
-        let peer = peers.into_iter().filter(|peer| peer.node_id == node_id.to_hex());
-        // A machine that was restored is there twice.
-        let peer = peer.min_by_key(|peer| peer.last_seen);
-        let peer = peer.ok_or_else(unknown)?;
+        let (peer, peer_id) = self.peer(node_id).await?;
         let network = self.network.borrow().clone().ok_or_else(unknown)?;
-        let peer_id = peer.peer_id.clone().unwrap_or_default();
-        if self.voters().await(&peer_id) {
+        let has_vote = self.voters().await;
+        if has_vote(&peer_id) {
             return Err(FederationError::Validator(format!("{:.8}", peer.node_id)));
         }
-        let removed = self
+        let (removed, orphans) = self
             .change(|kept| {
+                if !kept.roster.is_admin(&network.peer_id()) {
+                    return Err(FederationError::NotAdmin);
+                }
                 kept.forget_invitations();
-                kept.roster.remove(&peer_id, &network.peer_id(), now_ms()).ok_or_else(unknown)
+                let key = kept.key()?;
+                let removed = kept.roster.remove(&peer_id, &key, now_ms()).ok_or_else(unknown)?;
+                Ok((removed, kept.roster.remove_orphans(has_vote)))
             })
             .await?;
-        // If it is away, others tell it when it comes back.
+        // Those it invited learn it when they next ask, and so does it if it is away.
+        self.publish(orphans);
         let _ = ask(&network, &peer_id, &removed.card.addresses, &Question::Removed).await;
         self.publish(vec![RosterChange::Left(removed.card)]);
         Ok(peer)
+    }
+
+    /// Blocks or unblocks a member. That needs neither a role nor a quorum, since no other node is affected.
+    pub(super) async fn block(
+        &self,
+        node_id: NodeId,
+        is_blocked: bool,
+    ) -> Result<Peer, FederationError> {
+        let (peer, _) = self.peer(node_id).await?;
+        let twins = self.change(|kept| {
+            let cards = kept
+                .roster
+                .members()
+                .map(|it| &it.card)
+                .filter(|it| self::node_id(it) == peer.node_id);
+            let twins: Vec<_> = cards.map(|it| it.peer_id.clone()).collect();
+            kept.blocked.retain(|it| !twins.contains(it) && kept.roster.entry(it).is_some());
+            kept.blocked.extend(twins.iter().filter(|_| is_blocked).cloned());
+            Ok(twins)
+        });
+        for peer_id in twins.await? {
+            let place = self.sights().get_mut(&peer_id).and_then(|sight| {
+                sight.next = None;
+                sight.place
+            });
+            if is_blocked {
+                place.into_iter().for_each(|place| self.actor.places[place].set(None));
+                self.network.borrow().iter().for_each(|network| network.disconnect(&peer_id));
+            }
+        }
+        Ok(Peer { is_blocked, ..peer })
+    }
+
+    /// Names this machine. The next round signs a new card.
+    pub(super) async fn rename(&self, name: String) -> Result<(), FederationError> {
+        if !is_label(&name) {
+            return Err(FederationError::Name);
+        }
+        self.change(|kept| {
+            kept.name = Some(name);
+            Ok(())
+        })
+        .await
     }
 
     /// Admits a node that has an invitation, and tells it who belongs to the federation.
@@ -544,11 +628,12 @@ impl Federation {
                 "what it says of itself is not signed".to_owned(),
             ));
         }
-        let network = self.network.borrow().clone().ok_or_else(|| unavailable("it has left"))?;
+
         let digest = domain_separated_digest(secret.as_bytes()).to_hex();
         let now = clock::now_ms();
         let (changes, members) = self
             .change(|kept| {
+                let key = kept.key()?;
                 let open = kept.invitations.iter_mut().find(|it| it.digest == digest);
                 let open = open.filter(|it| it.uses > 0 && it.expires_ms > now);
                 let Some(open) = open else {
@@ -561,7 +646,7 @@ impl Federation {
                 };
                 open.uses -= 1;
                 let joined = RosterChange::Joined(card.clone());
-                kept.roster.admit(card, &network.peer_id(), now_ms()).map_err(unavailable)?;
+                kept.roster.admit(card, open.role, &key, now_ms()).map_err(unavailable)?;
                 kept.invitations.retain(|it| it.uses > 0);
                 Ok((vec![joined], kept.roster.entries()))
             })
@@ -607,7 +692,8 @@ impl Federation {
             self.actor.meter.set_peers(0);
             return solo;
         };
-        let (own, roster, checks) = (network.peer_id(), self.roster().await, self.checks().await);
+        let (own, Kept { roster, checks, blocked, .. }) =
+            (network.peer_id(), self.kept.lock().await.clone());
         let sights = self.sights().clone();
         let (unseen, unchecked) = (Sight::default(), CheckRecord::default());
         let others = roster.members().filter(|member| member.card.peer_id != own);
@@ -617,7 +703,10 @@ impl Federation {
                 let checks = checks.get(&member.card.peer_id).unwrap_or(&unchecked);
                 let place_name = |place: usize| self.actor.places[place].name().to_owned();
                 let (peer_id, mut peer) =
-                    (&member.card.peer_id, sight.show(&member.card, checks, place_name));
+                    (&member.card.peer_id, sight.show(member, checks, place_name));
+                let inviter = roster.entry(&member.by).filter(|_| member.by != *peer_id);
+                peer.invited_by = inviter.map(|it| it.card.name.clone());
+                peer.is_blocked = blocked.contains(peer_id);
                 peer.is_relayed = network.is_relayed(peer_id);
                 peer.address = network.observed_address(peer_id).unwrap_or(peer.address);
                 if let Some((note, ending)) = peer.note.as_mut().zip(network.last_ending(peer_id)) {
@@ -635,6 +724,7 @@ impl Federation {
             nearby: nearby.collect(),
             mode: GossipMode::Federated,
             is_connected: network.is_running(),
+            role: roster.member(&own).map(role),
             peer_id: Some(own),
             listen_addrs: self.addresses(&network).await,
             round: self.round.load(Ordering::Relaxed),
@@ -666,19 +756,24 @@ pub(super) fn node_id(card: &MemberCard) -> String {
     card.public_key.get(..32).unwrap_or_default().to_owned()
 }
 
+fn role(member: &Member) -> MemberRole {
+    member.role.unwrap_or(MemberRole::Admin)
+}
+
 /// What the machine is called, or else the node.
 fn machine_name(node_id: &NodeId) -> String {
     let name = bizra_os::machine::hostname();
-    if bizra_proof::identity::is_label(&name) { name } else { node_id.short() }
+    if is_label(&name) { name } else { node_id.short() }
 }
 
 impl Sight {
     fn show(
         &self,
-        card: &MemberCard,
+        member: &Member,
         checks: &CheckRecord,
         place_name: impl Fn(usize) -> String,
     ) -> Peer {
+        let card = &member.card;
         let state = match (self.failures, &self.state) {
             (0, Some(_)) => "alive",
             (failures, _) if failures >= DEAD_AFTER => "dead",
@@ -697,6 +792,9 @@ impl Sight {
             node_id: node_id(card),
             name: card.name.clone(),
             peer_id: Some(card.peer_id.clone()),
+            role: role(member),
+            invited_by: None,
+            is_blocked: false,
             address: card.addresses.first().cloned().unwrap_or_default(),
             state,
             last_seen: self.last_seen_ms,

@@ -1,15 +1,17 @@
 //! Who belongs to a federation: what each member says of itself, and who was taken in or removed.
 //!
-//! Every member has the same rights and keeps the whole roster. Two rosters that differ are merged entry by
-//! entry, the later version wins, and so all come to the same one in whatever order they speak.
+//! Every member keeps the whole roster. Two rosters that differ are merged entry by entry, the later version wins, and
+//! so all come to the same one in whatever order they speak. Only admins admit and remove. They sign their entries, so
+//! that ordinary members can pass them on and cannot forge them.
 
 use std::collections::BTreeMap;
 
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{KeyUse, PublicKey, Signature, is_label};
+use bizra_proof::identity::{KeyUse, NodeKey, PublicKey, Signature, is_label};
 use bizra_proof::json::canonical;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::chain::Validator;
 
@@ -113,9 +115,25 @@ pub fn transport_key(peer_id: &str) -> Option<PublicKey> {
     PublicKey::admit(key.try_into().ok()?).ok()
 }
 
+/// The peer id of a transport key.
+pub fn peer_id(key: &PublicKey) -> String {
+    bs58::encode([&PEER_ID_START[..], key.as_bytes()].concat()).into_string()
+}
+
 /// Whether `text` is a peer id or a whole node id. A name or a prefix could be claimed by another machine.
 pub fn is_member_id(text: &str) -> bool {
     text.len() < 64 && (transport_key(text).is_some() || NodeId::from_hex(text).is_ok())
+}
+
+/// The rights of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberRole {
+    /// Uses and offers models.
+    #[default]
+    Member,
+    /// Also invites and removes members.
+    Admin,
 }
 
 /// A member, or somebody who was one.
@@ -129,6 +147,41 @@ pub struct Member {
     pub version: u64,
     /// Peer id of the member that took it in or removed it.
     pub by: String,
+    /// `None` in entries of earlier versions, in which every member was an admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<MemberRole>,
+    /// By the transport key of `by`. `None` in entries of earlier versions, and in removals that follow from another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub signature: Option<Signature>,
+}
+
+impl Member {
+    /// Whether it is a member that may invite and remove.
+    pub fn is_admin(&self) -> bool {
+        self.is_member && self.role != Some(MemberRole::Member)
+    }
+
+    /// The signed bytes. A card's statement is JSON, so neither can stand for the other.
+    fn statement(&self) -> Vec<u8> {
+        let Self { card, is_member, version, by, .. } = self;
+        format!("roster entry {} {is_member} {} {version} {by}", card.peer_id, self.is_admin())
+            .into_bytes()
+    }
+
+    fn is_signed(&self) -> bool {
+        let (Some(key), Some(signature), Some(_)) =
+            (transport_key(&self.by), &self.signature, self.role)
+        else {
+            return false;
+        };
+        key.verify(KeyUse::Member, &self.statement(), signature).is_ok()
+    }
+
+    /// The greater of two entries for one node counts. At one version a removal wins, and then the entry that no
+    /// earlier version has stripped of its role.
+    fn precedence(&self) -> (u64, bool, bool) {
+        (self.version, !self.is_member, self.role.is_some())
+    }
 }
 
 /// What a merge changed.
@@ -160,6 +213,16 @@ impl Roster {
         self.0.get(peer_id).filter(|member| member.is_member)
     }
 
+    /// Whether this peer id is that of an admin.
+    pub fn is_admin(&self, peer_id: &str) -> bool {
+        self.0.get(peer_id).is_some_and(Member::is_admin)
+    }
+
+    /// The entry of a member or a former member.
+    pub fn entry(&self, peer_id: &str) -> Option<&Member> {
+        self.0.get(peer_id)
+    }
+
     /// Every entry, former members included.
     pub fn entries(&self) -> Vec<Member> {
         self.0.values().cloned().collect()
@@ -171,31 +234,73 @@ impl Roster {
         domain_separated_digest(&entries).to_hex()
     }
 
-    /// Takes a node in, or renews its card. `card` was verified.
+    /// Takes a node in, signed by the transport key `by` of an admin. `card` was verified.
     ///
     /// # Errors
     /// [`RosterFull`].
-    pub fn admit(&mut self, card: MemberCard, by: &str, now_ms: u64) -> Result<(), RosterFull> {
+    pub fn admit(
+        &mut self,
+        card: MemberCard,
+        role: MemberRole,
+        by: &NodeKey,
+        now_ms: u64,
+    ) -> Result<(), RosterFull> {
         if self.member(&card.peer_id).is_none() && self.members().count() >= MEMBERS_MAX {
             return Err(RosterFull);
         }
-        self.set(card, true, by, now_ms);
+        self.set(card, true, role, by, now_ms);
         Ok(())
     }
 
-    /// Removes a member; `None` if there is none of this peer id.
-    pub fn remove(&mut self, peer_id: &str, by: &str, now_ms: u64) -> Option<Member> {
+    /// Removes a member, signed by the transport key `by` of an admin or of that member. `None` if there is none of
+    /// this peer id. [`remove_orphans`](Self::remove_orphans) should follow.
+    pub fn remove(&mut self, peer_id: &str, by: &NodeKey, now_ms: u64) -> Option<Member> {
         let card = self.member(peer_id)?.card.clone();
-        self.set(card, false, by, now_ms);
-        self.0.get(peer_id).cloned()
+        Some(self.set(card, false, MemberRole::Member, by, now_ms))
     }
 
-    fn set(&mut self, card: MemberCard, is_member: bool, by: &str, now_ms: u64) {
-        // Later than what it replaces, whatever the clocks say.
-        let last = self.0.get(&card.peer_id).map_or(0, |known| known.version);
-        let member = Member { is_member, version: now_ms.max(last + 1), by: by.to_owned(), card };
-        self.0.insert(member.card.peer_id.clone(), member);
+    fn set(
+        &mut self,
+        card: MemberCard,
+        is_member: bool,
+        role: MemberRole,
+        key: &NodeKey,
+        now_ms: u64,
+    ) -> Member {
+        let by = peer_id(key.public_key());
+        // Later than what it replaces and than its signer's admission, whatever the clocks say.
+        let after = |peer_id| self.0.get(peer_id).map_or(0, |known| known.version + 1);
+        let version = now_ms.max(after(&card.peer_id)).max(after(&by));
+        let mut member = Member { card, is_member, version, by, role: Some(role), signature: None };
+        member.signature = Some(key.sign(KeyUse::Member, &member.statement()).signature);
+        self.0.insert(member.card.peer_id.clone(), member.clone());
         self.forget();
+        member
+    }
+
+    /// Removes those whom a removed member invited, and so on, except the remover and those for whom `stays` holds.
+    /// Every node derives the same entries by itself, so an invitation that the remover never saw is covered too.
+    pub fn remove_orphans(&mut self, stays: impl Fn(&str) -> bool) -> Vec<RosterChange> {
+        let mut changes = Vec::new();
+        loop {
+            let orphan = self.members().find_map(|member| {
+                let (id, inviter) = (&member.card.peer_id, self.0.get(&member.by)?);
+                // Leaving takes nobody along, and neither did a removal by an earlier version.
+                let was_removed =
+                    !inviter.is_member && inviter.role.is_some() && inviter.by != member.by;
+                (was_removed && inviter.by != *id && !stays(id)).then(|| Member {
+                    card: member.card.clone(),
+                    is_member: false,
+                    version: member.version + 1,
+                    by: inviter.by.clone(),
+                    role: Some(MemberRole::Member),
+                    signature: None,
+                })
+            });
+            let Some(orphan) = orphan else { return changes };
+            changes.push(RosterChange::Left(orphan.card.clone()));
+            self.0.insert(orphan.card.peer_id.clone(), orphan);
+        }
     }
 
     /// Renews what a member says of itself. Tells whether anything changed.
@@ -212,39 +317,53 @@ impl Roster {
         Ok(true)
     }
 
-    /// Takes in what a member says of everybody. Entries that are not believed are left out, and so are
+    /// The roster that the inviting node sent to one that joins, which has no other to check it against.
+    pub fn adopt(entries: Vec<Member>) -> Self {
+        let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.card.verify().is_ok());
+        let roster = Self(entries.map(|it| (it.card.peer_id.clone(), it)).collect());
+        if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }
+    }
+
+    /// Takes in the entries that the member `from` sent. Those that no admin stands behind are left out, and so are
     /// those that a former member made after it was removed.
-    pub fn merge(&mut self, entries: Vec<Member>) -> Vec<RosterChange> {
-        let mut changes = Vec::new();
-        for entry in entries.into_iter().take(ENTRIES_MAX) {
-            let Member { card, is_member, version, by } = entry;
-            let peer_id = card.peer_id.clone();
+    pub fn merge(&mut self, mut entries: Vec<Member>, from: &str) -> Vec<RosterChange> {
+        let (mut changes, is_from_admin) = (Vec::new(), self.is_admin(from));
+        entries.truncate(ENTRIES_MAX);
+        // An admin's admission comes before the entries that it signed.
+        entries.sort_by_key(|entry| entry.version);
+        for mut entry in entries {
+            let peer_id = entry.card.peer_id.clone();
+            if self.renew(entry.card.clone()).is_err() {
+                continue;
+            }
+            let (known, signer) = (self.0.get(&peer_id), self.0.get(&entry.by));
             let is_by_outsider =
-                self.0.get(&by).is_some_and(|by| !by.is_member && by.version < version);
-            let known = self.0.get(&peer_id);
-            let before = known.map(|known| (known.version, !known.is_member));
-            if is_by_outsider {
+                signer.is_some_and(|by| !by.is_member && by.version < entry.version);
+            if is_by_outsider || known.is_some_and(|known| known.precedence() >= entry.precedence())
+            {
                 continue;
             }
-            if known.is_none() && card.verify().is_err() || self.renew(card.clone()).is_err() {
+            // The version keeps out what the same key signed in an earlier federation.
+            let may_sign = |by: &Member| {
+                by.is_admin() && by.version < entry.version
+                    || entry.by == peer_id && !entry.is_member
+            };
+            if !(is_from_admin || signer.is_some_and(may_sign) && entry.is_signed()) {
                 continue;
             }
-            // At one moment a removal counts more.
-            if before.is_some_and(|before| before >= (version, !is_member)) {
-                continue;
+            match known {
+                // The newest card, which `renew` has kept.
+                Some(known) => entry.card = known.card.clone(),
+                None if entry.card.verify().is_err() => continue,
+                None => {}
             }
-            let was_member = self.member(&peer_id).is_some();
-            if is_member && !was_member && self.members().count() >= MEMBERS_MAX {
-                continue;
-            }
-            // The newest card, which `renew` may have kept.
-            let card = self.0.get(&peer_id).map_or(card, |known| known.card.clone());
-            self.0.insert(peer_id, Member { card: card.clone(), is_member, version, by });
-            match (was_member, is_member) {
-                (false, true) => changes.push(RosterChange::Joined(card)),
-                (true, false) => changes.push(RosterChange::Left(card)),
+            match (self.member(&peer_id).is_some(), entry.is_member) {
+                (false, true) if self.members().count() >= MEMBERS_MAX => continue,
+                (false, true) => changes.push(RosterChange::Joined(entry.card.clone())),
+                (true, false) => changes.push(RosterChange::Left(entry.card.clone())),
                 _ => {}
             }
+            self.0.insert(peer_id, entry);
         }
         self.forget();
         changes
@@ -262,8 +381,6 @@ impl Roster {
 
 #[cfg(test)]
 mod tests {
-    use bizra_proof::identity::NodeKey;
-
     use super::*;
 
     fn key(number: u8) -> NodeKey {
@@ -271,8 +388,7 @@ mod tests {
     }
 
     fn peer(number: u8) -> String {
-        let bytes = [&PEER_ID_START[..], key(number).public_key().as_bytes()].concat();
-        bs58::encode(bytes).into_string()
+        peer_id(key(number).public_key())
     }
 
     fn card(number: u8, version: u64) -> MemberCard {
@@ -298,7 +414,7 @@ mod tests {
     fn roster(numbers: &[u8]) -> Roster {
         let mut roster = Roster::default();
         for number in numbers {
-            roster.admit(card(*number, 1), &peer(1), 10).unwrap();
+            roster.admit(card(*number, 1), MemberRole::Admin, &key(1), 10).unwrap();
         }
         roster
     }
@@ -306,29 +422,83 @@ mod tests {
     #[test]
     fn rosters_come_to_the_same_in_any_order() {
         let (mut one, mut other) = (roster(&[1, 2]), roster(&[1, 2]));
-        one.admit(card(3, 1), &peer(1), 20).unwrap();
-        other.remove(&peer(2), &peer(1), 30).unwrap();
+        one.admit(card(3, 1), MemberRole::Admin, &key(1), 20).unwrap();
+        other.remove(&peer(2), &key(1), 30).unwrap();
         let (before, after) = (one.entries(), other.entries());
-        let changes = one.merge(after);
+        let changes = one.merge(after, &peer(1));
         assert_eq!(changes, [RosterChange::Left(card(2, 1))]);
-        assert_eq!(other.merge(before), [RosterChange::Joined(card(3, 1))]);
+        assert_eq!(other.merge(before, &peer(1)), [RosterChange::Joined(card(3, 1))]);
         assert_eq!((one.digest(), one.members().count()), (other.digest(), 2));
-        assert_eq!(one.merge(other.entries()), []);
+        assert_eq!(one.merge(other.entries(), &peer(1)), []);
     }
 
     #[test]
     fn a_removal_holds_against_old_entries_and_against_a_clock_that_is_behind() {
         let old = roster(&[1, 2]);
         let mut now = old.clone();
-        now.remove(&peer(2), &peer(1), 0).unwrap();
-        assert_eq!(now.merge(old.entries()), []);
+        now.remove(&peer(2), &key(1), 0).unwrap();
+        assert_eq!(now.merge(old.entries(), &peer(1)), []);
         assert!(now.member(&peer(2)).is_none());
         // Who was removed takes nobody in, neither itself nor others.
         let mut outsider = old;
-        outsider.admit(card(2, 1), &peer(2), 99).unwrap();
-        outsider.admit(card(4, 1), &peer(2), 99).unwrap();
-        assert_eq!(now.merge(outsider.entries()), []);
+        outsider.admit(card(2, 1), MemberRole::Admin, &key(2), 99).unwrap();
+        outsider.admit(card(4, 1), MemberRole::Admin, &key(2), 99).unwrap();
+        assert_eq!(now.merge(outsider.entries(), &peer(1)), []);
         assert_eq!(now.members().count(), 1);
+    }
+
+    /// The admin 1, the admin 2 and the ordinary member 3, both invited by 1.
+    fn team() -> Roster {
+        let mut roster = roster(&[1, 2]);
+        roster.admit(card(3, 1), MemberRole::Member, &key(1), 20).unwrap();
+        roster
+    }
+
+    #[test]
+    fn an_ordinary_member_passes_entries_on_and_makes_none_but_its_leave() {
+        let merged = |change: &dyn Fn(&mut Roster)| {
+            let (mut theirs, mut ours) = (team(), team());
+            change(&mut theirs);
+            ours.merge(theirs.entries(), &peer(3));
+            ours != team()
+        };
+        assert!(merged(&|it| it.admit(card(4, 1), MemberRole::Member, &key(2), 30).unwrap()));
+        assert!(merged(&|it| drop(it.remove(&peer(2), &key(1), 30))));
+        assert!(merged(&|it| drop(it.remove(&peer(3), &key(3), 30))));
+        assert!(!merged(&|it| it.admit(card(4, 1), MemberRole::Member, &key(3), 30).unwrap()));
+        assert!(!merged(&|it| it.admit(card(3, 1), MemberRole::Admin, &key(3), 30).unwrap()));
+        assert!(!merged(&|it| drop(it.remove(&peer(2), &key(3), 30))));
+        // An admin's entry with another role, or in the form of an earlier version.
+        for role in [Some(MemberRole::Admin), None] {
+            assert!(!merged(&|it| {
+                let own = it.0.get_mut(&peer(3)).unwrap();
+                (own.role, own.version) = (role, 99);
+            }));
+        }
+    }
+
+    #[test]
+    fn a_removal_takes_along_those_invited_but_not_the_remover() {
+        let left = |remover: u8, removed: u8| {
+            let mut ours = team();
+            // Invitations that the remover has not seen.
+            ours.admit(card(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
+            ours.admit(card(5, 1), MemberRole::Member, &key(4), 31).unwrap();
+            let mut theirs = team();
+            theirs.remove(&peer(removed), &key(remover), 40).unwrap();
+            ours.merge(theirs.entries(), &peer(3));
+            ours.remove_orphans(|_| false);
+            (1..=5).filter(|it| ours.member(&peer(*it)).is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(left(1, 2), [1, 3]);
+        assert_eq!(left(2, 1), [2, 4, 5]);
+        assert_eq!(left(2, 2), [1, 3, 4, 5], "leaving takes nobody along");
+    }
+
+    #[test]
+    fn members_of_an_earlier_version_are_admins() {
+        let entry = serde_json::json!({ "card": card(1, 1), "is_member": true, "version": 1, "by": peer(1) });
+        assert!(serde_json::from_value::<Member>(entry).unwrap().is_admin());
     }
 
     #[test]
@@ -351,10 +521,10 @@ mod tests {
     #[test]
     fn there_is_a_most_of_members_and_of_memories() {
         let mut roster = roster(&(1..=16).collect::<Vec<_>>());
-        assert_eq!(roster.admit(card(17, 1), &peer(1), 20), Err(RosterFull));
+        assert_eq!(roster.admit(card(17, 1), MemberRole::Admin, &key(1), 20), Err(RosterFull));
         for number in 17..=120 {
-            roster.remove(&peer(number - 1), &peer(1), u64::from(number)).unwrap();
-            roster.admit(card(number, 1), &peer(1), u64::from(number)).unwrap();
+            roster.remove(&peer(number - 1), &key(1), u64::from(number)).unwrap();
+            roster.admit(card(number, 1), MemberRole::Admin, &key(1), u64::from(number)).unwrap();
         }
         assert_eq!((roster.members().count(), roster.entries().len()), (MEMBERS_MAX, ENTRIES_MAX));
     }

@@ -94,7 +94,7 @@ fn simulate(members: usize, asked: usize, random: &mut Random) -> Cost {
     let entry = |number: usize| {
         let card = card(number, 1);
         let by = card.peer_id.clone();
-        (by.clone(), Member { card, is_member: true, version: 1, by })
+        (by.clone(), Member { card, is_member: true, version: 1, by, role: None, signature: None })
     };
     let entries: HashMap<String, Member> = (0..members).map(entry).collect();
     let roster: Roster = serde_json::from_value(json!(entries)).unwrap();
@@ -107,7 +107,7 @@ fn simulate(members: usize, asked: usize, random: &mut Random) -> Cost {
     let merged = [0, 1].map(|own: usize| {
         [0, 1].map(|other: usize| {
             let mut roster = known[own].roster.clone();
-            roster.merge(known[other].roster.entries());
+            roster.merge(known[other].roster.entries(), "");
             known.iter().position(|it| it.digest == roster.digest()).unwrap()
         })
     });

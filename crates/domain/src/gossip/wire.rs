@@ -73,7 +73,11 @@ pub enum Question {
         digest: String,
     },
     /// To take note that the asker leaves.
-    Leave,
+    Leave {
+        /// Its signed entry, which others can pass on. Earlier versions send none.
+        #[serde(default)]
+        entry: Option<Box<Member>>,
+    },
     /// To take note that it no longer belongs to the federation.
     Removed,
     /// To sign as well what it has done for the asker.
@@ -90,7 +94,8 @@ pub enum Answer {
     /// The asker was taken in, or its leave noted, or it is a former member as far as this node knows.
     Done {
         /// Everybody who belongs to the federation or did; a former member gets its own entry, whose version
-        /// tells it whether it was removed or has come back since.
+        /// tells it whether it was removed or has come back since. If its removal followed from another, it gets the
+        /// entries of all former members.
         members: Vec<Member>,
     },
     /// How the node is.
