@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Write;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 /// The most parts that a schema may have: far more than tools in use have, and at most a minute of work for
 /// llama.cpp, whose time grows with their square.
@@ -71,6 +71,9 @@ impl<'s> Parts<'s> {
 
 /// Spells it so that llama.cpp reads it: schemas that are `true` or `false`, and references to the whole or to other
 /// documents, allow anything, and patterns have neither `\d`, `\w` and `\s` nor more backslashes than they need.
+///
+/// Malformed patterns and bounds that nothing meets are left out, since an engine that all users share must not
+/// fail on them. The answer is still checked against the caller's schema.
 pub fn simplify(schema: &mut Value) {
     let is_followed = |reference: &Value| reference.as_str().is_some_and(|it| it.starts_with("#/"));
     match schema {
@@ -79,6 +82,12 @@ pub fn simplify(schema: &mut Value) {
             *schema = json!({});
         }
         Value::Object(keys) => {
+            if keys.get("pattern").and_then(Value::as_str).is_some_and(|it| !is_well_formed(it)) {
+                keys.remove("pattern");
+            }
+            if has_no_integer(keys) {
+                keys.retain(|key, _| !BOUNDS.contains(&key.as_str()));
+            }
             for (key, value) in keys.iter_mut() {
                 match (key.as_str(), value) {
                     ("pattern", Value::String(pattern)) => *pattern = plain_pattern(pattern),
@@ -104,6 +113,25 @@ pub fn simplify(schema: &mut Value) {
         }
         _ => {}
     }
+}
+
+/// Keywords that bound a number.
+const BOUNDS: [&str; 4] = ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"];
+
+/// Whether no integer lies within the bounds of a schema. llama.cpp keeps bounds only for integers.
+fn has_no_integer(keys: &Map<String, Value>) -> bool {
+    let [min, above, max, below] = BOUNDS.map(|key| keys.get(key).and_then(Value::as_f64));
+    let least = [min.map(f64::ceil), above.map(|it| it.floor() + 1.0)].into_iter().flatten();
+    let most = [max.map(f64::floor), below.map(|it| it.ceil() - 1.0)].into_iter().flatten();
+    least.fold(f64::MIN, f64::max) > most.fold(f64::MAX, f64::min)
+}
+
+/// Whether the text between the anchors of a pattern is a regular expression.
+fn is_well_formed(pattern: &str) -> bool {
+    let pattern = plain_pattern(pattern);
+    regex_syntax::ast::parse::Parser::new()
+        .parse(pattern.strip_prefix('^').unwrap_or(&pattern))
+        .is_ok()
 }
 
 /// A pattern in the spelling that llama.cpp turns into a grammar.
@@ -163,6 +191,24 @@ mod tests {
         assert!(is_too_large(&json!({ "$defs": defs, "$ref": "#/$defs/0" })));
         assert!(is_too_large(&json!({ "type": "string", "pattern": "a?".repeat(6000) })));
         assert!(is_too_large(&json!({ "enum": (0..10_001).collect::<Vec<_>>() })));
+    }
+
+    #[test]
+    fn malformed_patterns_and_empty_ranges_are_left_out() {
+        let simplified = |mut schema: Value| {
+            simplify(&mut schema);
+            schema
+        };
+        assert_eq!(
+            simplified(json!({ "items": { "pattern": "(unclosed" } })),
+            json!({ "items": {} })
+        );
+        assert_eq!(
+            simplified(json!({ "type": "number", "minimum": 0.6, "maximum": 0.4 })),
+            json!({ "type": "number" })
+        );
+        let sound = json!({ "pattern": "^[a-z]+(x|y){2}$", "minimum": 1, "exclusiveMaximum": 2 });
+        assert_eq!(simplified(sound.clone()), sound);
     }
 
     #[test]
