@@ -275,11 +275,14 @@ impl<'r> Partial<'r> {
     }
 
     fn end(&mut self, mut end: AnswerEnd) -> Received {
+        if self.preemptions > 0 {
+            // The request found its own prompt there.
+            end.cached_tokens = None;
+        }
         if self.kept > 0 {
             // To the server, the kept tokens were part of the prompt.
             let prompt_tokens = end.prompt_tokens.map(|tokens| tokens.saturating_sub(self.kept));
             end.prompt_tokens = self.prompt_tokens.or(prompt_tokens);
-            end.cached_tokens = end.cached_tokens.min(end.prompt_tokens);
             end.completion_tokens =
                 end.completion_tokens.map(|tokens| tokens.saturating_add(self.kept));
         }

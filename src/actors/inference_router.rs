@@ -22,7 +22,7 @@ use bizra_domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{Demand, LOCAL, OWNER, member_account};
+use bizra_domain::ledger::{Demand, LOCAL, OWNER, member_account, owner_of};
 use bizra_domain::rate::ClientAddr;
 use bizra_gates::gate::{GateInput, Receipt, Surroundings};
 use bizra_gates::profile::GateProfile;
@@ -123,6 +123,18 @@ impl BackendAddr {
         let Self::Peer(place) = self else { return LOCAL.to_owned() };
         let key = place.link().and_then(|link| transport_key(&link.peer_id));
         key.map_or_else(|| place.name().to_owned(), |key| member_account(key.node_id()))
+    }
+
+    /// Whether the request, the node and the allow-list `members` of its key all let this backend answer.
+    fn may_answer(
+        &self,
+        request: &InferenceRequest,
+        rules: &RoutingRules,
+        members: Option<&[String]>,
+    ) -> bool {
+        request.backend.as_ref().is_none_or(|it| self.is_called(it))
+            && self.is_among(&rules.members)
+            && members.is_none_or(|ids| self.is_among(ids))
     }
 
     /// Whether it is no member, or one of those that `ids` names.
@@ -387,10 +399,11 @@ impl InferenceRouterActor {
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
         request.is_streamed = progress.is_some();
+        let is_owner = self.accounts.budgets().may_read(hold.client, Some(OWNER));
+        let owner = owner_of(hold.client, &hold.reservation.account);
         // Hashed, because it is sent to model servers.
-        request.cache_salt = Some(&hold.reservation.account)
-            .filter(|it| *it != OWNER)
-            .map(|it| domain_separated_digest(it.as_bytes()).to_hex());
+        request.cache_salt =
+            (!is_owner).then(|| domain_separated_digest(owner.as_bytes()).to_hex());
         let answer = self.answer(request_id, &hold, request, progress, envelope_id, deadline).await;
         let is_owed = match &answer {
             Ok(_) | Err(InferenceError::Cancelled) => true,

@@ -28,6 +28,7 @@ use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::audit;
 use crate::http::body::{self, Body, RawBody};
 use crate::http::error::{ApiError, invalid_hex};
+use crate::http::openai::ANSWERS_MAX;
 use crate::http::openapi::forms::{
     AnyJson, Anything, DigestHex, EnvelopeIdText, NodeIdHex, TimeText,
 };
@@ -396,7 +397,7 @@ pub(super) struct Erased {
     request_body = EraseRequest,
     responses(
         (status = 200, body = Erased),
-        (status = 404, description = "This node made no such envelope; nothing was erased."),
+        (status = 404, description = "There is no such envelope or key; nothing was erased."),
         (status = 507, description = "There is too little room on the disk to rewrite the store (`DISK_FULL`)."),
     ),
 )]
@@ -406,16 +407,19 @@ pub(super) async fn erase(
     RequestClient(client): RequestClient,
     Body(request): Body<EraseRequest>,
 ) -> Result<Json<Erased>, ApiError> {
+    let mut unknown_key = None;
     let erasure = match (request.ids, request.key, request.all) {
         (Some(texts), None, None) => {
             let mut ids = Vec::new();
             for text in texts {
-                ids.push(logged(&app, deadline, client, Ok(Path(text))).await?.head.id);
+                let id = logged(&app, deadline, client, Ok(Path(text))).await?.head.id;
+                ids.extend((0..).take(ANSWERS_MAX).map(|index| id.of_choice(index)));
             }
             Erasure::Ids(ids)
         }
         (None, Some(name), None) => {
             let known = app.handles.accounts.budgets().key(&name).map(|key| key.account());
+            unknown_key = known.is_err().then(|| name.clone());
             Erasure::Owner(known.unwrap_or_else(|_| key_account(&name)))
         }
         (None, None, Some(true)) => Erasure::All,
@@ -428,7 +432,13 @@ pub(super) async fn erase(
     };
     // First, so that the rewrite covers them: they are copies of answers that members gave.
     app.handles.gossip.forget_evidence(deadline).await??;
-    Ok(Json(Erased { erased: app.handles.envelope.erase(deadline, erasure).await?? }))
+    let erased = app.handles.envelope.erase(deadline, erasure).await??;
+    if let Some(name) = unknown_key.filter(|_| erased == 0) {
+        let error =
+            format!("there is no key {name:?}, and no stored answer of a revoked key of that name");
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
+    }
+    Ok(Json(Erased { erased }))
 }
 
 /// What may be asked of `GET /pci/envelopes`.

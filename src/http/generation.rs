@@ -17,7 +17,7 @@ use crate::http::app::{App, ClientTimeout, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::openai::models::AUTO;
 use crate::http::preferences::{self, Applied};
-use crate::http::request_id::RequestId;
+use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::{stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::Answer;
@@ -166,13 +166,21 @@ impl Generation {
             return stream::generate(self, request, preferences, encoder).await;
         }
         let Self { app, deadline, client, id, .. } = self;
+        let first = if count > 1 { Some(EnvelopeId(random_bytes()?)) } else { None };
         let answers = (0..).take(count).map(async |index: u64| {
             let mut request = request.clone();
             // A seed would make them all the same.
             request.sampling.seed =
                 request.sampling.seed.map(|seed| (seed + index) % (SEED_MAX + 1));
             let (id, inference) = (id.as_str().to_owned(), &app.handles.inference);
-            let answer = inference.generate(deadline, id, client, request, None, None);
+            let answer = inference.generate(
+                deadline,
+                id,
+                client,
+                request,
+                None,
+                first.map(|it| it.of_choice(index)),
+            );
             Ok::<_, ApiError>(answer.await??)
         });
         let answers = try_join_all(answers).await.map_err(|error| encoder.map_error(error))?;

@@ -6,6 +6,7 @@
 //! has the digits of the envelope's.
 
 use axum::response::Response;
+pub(super) use parameters::ANSWERS_MAX;
 use serde_json::{Map, Value};
 use utoipa_axum::routes;
 

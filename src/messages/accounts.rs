@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::find_model;
 use bizra_domain::ledger::{
-    ANONYMOUS, AccessKey, Attribution, Budgets, Demand, Denial, Posting, Reservation, Usage,
+    AccessKey, Attribution, Budgets, Demand, Denial, Posting, Reservation, Usage, owner_of,
 };
 use bizra_domain::rate::ClientAddr;
 use bizra_os::clock;
@@ -166,6 +166,11 @@ struct HoldState {
 }
 
 impl TokenHold {
+    /// The members that may answer the request; `None` is all.
+    pub fn allowed_members(&self) -> Option<Vec<String>> {
+        self.accounts.members_of(self.client)
+    }
+
     fn state(&self) -> MutexGuard<'_, HoldState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -246,9 +251,8 @@ impl Bill {
 
     /// The charge and the owner of the answer's envelope.
     pub fn attribution(&self) -> Attribution {
-        let owner =
-            if self.hold.client == ClientAddr::Anonymous { ANONYMOUS } else { &self.debit.account };
-        Attribution { owner: Some(owner.to_owned()), debit: self.debit.clone() }
+        let owner = owner_of(self.hold.client, &self.debit.account);
+        Attribution { owner: Some(owner), debit: self.debit.clone() }
     }
 
     /// Notes that it is on disk.

@@ -281,9 +281,9 @@ fn verdict(value: &Value) -> Value {
 
 pub(super) fn show_peers(answer: &Value) -> String {
     let header =
-        ["NAME", "STATE", "ROLE", "INVITED BY", "RTT MS", "TRUST", "MODELS", "NODE ID", "NOTE"];
+        ["NAME", "STATE", "RTT MS", "TRUST", "MODELS", "ROLE", "INVITED BY", "NODE ID", "NOTE"];
     let keys =
-        ["name", "state", "role", "invited_by", "rtt_ms", "score", "models", "node_id", "note"];
+        ["name", "state", "rtt_ms", "score", "models", "role", "invited_by", "node_id", "note"];
     show::rows(&answer["peers"], &header, &keys)
 }
 

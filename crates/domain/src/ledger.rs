@@ -8,6 +8,7 @@ mod receipt;
 
 use std::ops::{Add, AddAssign, Neg};
 
+use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
 pub use budget::{Budgets, Demand, Denial, Reservation};
 pub use key::{AccessKey, KEY_PREFIX, KEYS_MAX, KeyError, KeyTerms, key_account};
@@ -15,10 +16,13 @@ pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::rate::ClientAddr;
+
 /// The account of whoever asks without a key.
 pub const OWNER: &str = "owner";
+
 /// Owner of the envelopes of local callers without token or key. Their usage is booked to [`OWNER`].
-pub const ANONYMOUS: &str = "anonymous";
+const ANONYMOUS: &str = "anonymous";
 
 /// The account that is credited with all work.
 pub const SUPPLY: &str = "supply";
@@ -131,13 +135,28 @@ pub struct Posting {
     pub usage: Usage,
 }
 
+/// The owner of the envelopes and the prompt cache of a client that spends from `account`. A key that replaces a
+/// revoked one of its name goes on with the account, and may be another person's.
+pub fn owner_of(client: ClientAddr, account: &str) -> String {
+    match client {
+        ClientAddr::Anonymous => ANONYMOUS.to_owned(),
+        ClientAddr::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
+        _ => account.to_owned(),
+    }
+}
+
+/// The account in what [`owner_of`] returned.
+pub fn account_of_owner(owner: &str) -> &str {
+    owner.split_once('#').map_or(owner, |(account, _)| account)
+}
+
 /// The account behind an answer, stored together with its envelope.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attribution {
     /// The charge for the answer.
     #[serde(flatten)]
     pub debit: Posting,
-    /// The account that may read the envelope, or [`ANONYMOUS`]. `None` in records of earlier versions.
+    /// The reader of the envelope, as [`owner_of`] names it. `None` in records of earlier versions.
     pub owner: Option<String>,
 }
 

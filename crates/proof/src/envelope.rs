@@ -64,6 +64,20 @@ impl EnvelopeId {
         bytes::from_hex(digits).ok().map(Self)
     }
 
+    /// The id of choice `index` (from 0) of the answer that has this id, so that all choices can be found from it.
+    #[must_use]
+    pub fn of_choice(self, index: u64) -> Self {
+        let mut id = self.0;
+        if index > 0 {
+            blake3::Hasher::new()
+                .update(&self.0)
+                .update(&index.to_be_bytes())
+                .finalize_xof()
+                .fill(&mut id);
+        }
+        Self(id)
+    }
+
     /// Its 32 hex digits.
     pub fn to_hex(&self) -> String {
         bytes::to_hex(&self.0)

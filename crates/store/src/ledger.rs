@@ -116,12 +116,15 @@ impl Store {
             dir.is_some_and(|dir| revoked::add(&dir, &revoked).is_ok())
         });
         let is_noted = noted.await.unwrap_or(false);
-        // A transaction that fails would leave the store unreadable until there is room.
-        if is_noted && self.refusal().is_some() {
-            return Ok(());
+        let removal = removal(std::slice::from_ref(key));
+        if !is_noted {
+            return self.write_rows(removal).await;
         }
-        let removed = self.write_rows(removal(std::slice::from_ref(key))).await;
-        if is_noted { Ok(()) } else { removed }
+        // Not awaited, since a rewrite would delay it. On a full disk it would fail, and leave the store unreadable.
+        if self.refusal().is_none() {
+            drop(self.enqueue(Op::Rows(removal)));
+        }
+        Ok(())
     }
 
     /// The sums of one day.

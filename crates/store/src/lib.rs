@@ -403,7 +403,7 @@ impl Store {
     }
 
     /// Erases envelopes and rewrites the store, so that no file holds them. Returns how many were stored. New
-    /// envelopes are logged meanwhile; other writes wait.
+    /// envelopes are logged meanwhile until the write-ahead log is full; other writes wait.
     ///
     /// # Errors
     /// As [`Store::append_envelope`]. If only the rewrite failed, the envelopes cannot be fetched any more, and the

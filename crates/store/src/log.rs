@@ -7,6 +7,7 @@
 use std::cell::RefCell;
 use std::io::{self, Read};
 
+use bizra_domain::ledger::account_of_owner;
 use bizra_os::clock;
 use bizra_proof::envelope::log::Erasure;
 use bizra_proof::envelope::{
@@ -132,7 +133,9 @@ impl<'t> LogTables<'t> {
             Erasure::Owner(account) => {
                 for row in self.owners.iter()? {
                     let (number, owner) = row?;
-                    numbers.extend((owner.value() == account).then(|| number.value()));
+                    numbers.extend(
+                        (account_of_owner(owner.value()) == account).then(|| number.value()),
+                    );
                 }
             }
             Erasure::All => numbers.extend(0..self.size()?),
@@ -488,7 +491,7 @@ mod tests {
         let mut noise = vec![0; 300_000];
         getrandom::fill(&mut noise).unwrap();
         for json in [COMMON, &noise, b"", &noise[..70], &COMMON.repeat(100), COMMON] {
-            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap().unwrap(), json);
+            assert_eq!(unpacked(&packed(5, json).unwrap()).unwrap().unwrap_or_default(), json);
         }
     }
 

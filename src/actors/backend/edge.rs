@@ -158,7 +158,7 @@ impl EdgeBackend {
         let place = self.places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&seen.name, &request, pieces.as_ref()).await?;
-        let (mut tries, arrival) = (1, Timestamp::now());
+        let (mut suspicion, arrival) = (0, Timestamp::now());
         let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
         let mut generated = loop {
             let lease = self.cache.take(&seen).await?;
@@ -221,12 +221,16 @@ impl EdgeBackend {
                     reason: error.to_string(),
                 });
             };
-            if was_shown || tries == TRIES_MAX {
+            // A request that ends an engine mostly does so before its first token. The others were only there.
+            suspicion += if partial.count > partial.kept { 1 } else { 2 };
+            resumed = was_shown.then(|| partial.resume()).flatten();
+            if suspicion >= SUSPICION_MAX || was_shown && resumed.is_none() {
                 let reason = format!("the engine of {} ended: {end}", seen.name);
                 return Err(BackendError::Unavailable(reason));
             }
-            tries += 1;
-            (partial, resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
+            if !was_shown {
+                partial = Partial::new(&request, pieces.as_ref(), began);
+            }
         };
         // As it is listed: another model here may have the same name of its own.
         generated.model = seen.name;
@@ -351,9 +355,8 @@ fn decides(seen: &FoundModel) -> bool {
     seen.peek.as_ref().is_ok_and(|peek| peek.decides)
 }
 
-/// How often an engine that ends is started anew for one request: what a prompt does to it twice, it
-/// would do again.
-const TRIES_MAX: u32 = 2;
+/// A request is given up when engines have ended twice before its first token, or four times after it.
+const SUSPICION_MAX: u32 = 4;
 
 /// The longest that an engine may take to end after it was killed or cut off its answer: it gives back
 /// gigabytes of memory, maybe on a busy machine.

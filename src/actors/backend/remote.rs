@@ -1,6 +1,7 @@
 //! Generates with a model server. What is said to it is in `bizra_backends::model_server`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bizra_backends::model_server::configured::{Configured, SetupError};
@@ -56,6 +57,8 @@ pub struct RemoteBackend {
     seen: Arc<watch::Sender<ProbeResult>>,
     /// Asks for a probe at once.
     doubt: Arc<Notify>,
+    /// Whether the server has failed requests because its KV cache was full.
+    has_overflowed: Arc<AtomicBool>,
     /// Keeps the names of its models across restarts of the node.
     store: Option<Arc<Store>>,
 }
@@ -98,6 +101,7 @@ impl RemoteBackend {
             settings: Arc::new(settings),
             seen: Arc::new(watch::Sender::new(ProbeResult::default())),
             doubt: Arc::default(),
+            has_overflowed: Arc::default(),
             store: None,
         }
     }
@@ -216,7 +220,14 @@ impl RemoteBackend {
 
     async fn probe(&self) {
         let before = self.seen.borrow().clone();
-        let seen = match self.server.models(&before.models).await {
+        let listed = self.server.models(&before.models).await.and_then(|models| {
+            // Or a model folder that is not mounted would send prompts to members.
+            if models.is_empty() && !before.models.is_empty() {
+                return Err(ServerError::Refused("it lists no models any more".to_owned()));
+            }
+            Ok(models)
+        });
+        let seen = match listed {
             Ok(models) => {
                 if before.sight != ServerSight::Present {
                     let (url, models) = (self.server.url(), models.len());
@@ -369,7 +380,10 @@ impl RemoteBackend {
         let seen = self.seen().await;
         let model = self.choose(&request, &seen)?;
         self.can_serve(&request, model)?;
-        let place = self.places.acquire().await;
+        let all = u32::try_from(self.parallel()).unwrap_or(u32::MAX);
+        let is_fragile = request.is_streamed && !request.is_continuable();
+        let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
+        let place = self.places.acquire_many(if is_alone { all } else { 1 }).await;
         let mut place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&model.name, &request, pieces.as_ref()).await?;
         let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
@@ -377,14 +391,13 @@ impl RemoteBackend {
             let asked = self.server.answer(&model.name, resumed.as_ref().unwrap_or(&request));
             match partial.receive(asked, &model.name, deadline).await {
                 Err(Broken::Server { error: ServerError::Preempted, .. }) => {
+                    self.has_overflowed.store(true, Ordering::Relaxed);
                     let next = partial
                         .resume()
                         .ok_or_else(|| self.failure(ServerError::Preempted, &seen))?;
                     // The server's cache cannot be measured from here, so the request resumes alone.
                     drop(place);
-                    let all = self
-                        .places
-                        .acquire_many(u32::try_from(self.parallel()).unwrap_or(u32::MAX));
+                    let all = self.places.acquire_many(all);
                     (place, resumed) =
                         (all.await.map_err(|_| BackendError::Cancelled)?, Some(next));
                 }

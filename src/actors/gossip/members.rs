@@ -566,10 +566,16 @@ impl Federation {
                 Ok((removed, kept.roster.remove_orphans(has_vote)))
             })
             .await?;
-        // Those it invited learn it when they next ask, and so does it if it is away.
-        self.publish(orphans);
-        let _ = ask(&network, &peer_id, &removed.card.addresses, &Question::Removed).await;
-        self.publish(vec![RosterChange::Left(removed.card)]);
+        let changes: Vec<_> =
+            orphans.into_iter().chain([RosterChange::Left(removed.card)]).collect();
+        // One that is away learns it when it next asks.
+        let told = changes.iter().map(async |change| {
+            if let RosterChange::Left(card) = change {
+                let _ = ask(&network, &card.peer_id, &card.addresses, &Question::Removed).await;
+            }
+        });
+        futures_util::future::join_all(told).await;
+        self.publish(changes);
         Ok(peer)
     }
 

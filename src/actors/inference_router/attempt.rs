@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{Instrument, debug};
 
-use crate::actors::inference_router::NAME;
 use crate::actors::inference_router::pool::{BackendPool, CallPermit, NotAdmitted};
+use crate::actors::inference_router::{BackendAddr, NAME};
 use crate::messages::accounts::{Bill, TokenHold};
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::inference_router::Progress;
@@ -238,6 +238,16 @@ impl<'r> Attempts<'r> {
         let began = Instant::now();
         let (pool, request, until) = (self.pool, self.request, self.until);
         let backend = &pool.backends()[index];
+        // While the request waited, the place of a member that left may have gone to another.
+        if matches!(&backend.addr, BackendAddr::Peer(place) if place.link().is_some())
+            && !backend.addr.may_answer(
+                request,
+                pool.rules(),
+                self.hold.allowed_members().as_deref(),
+            )
+        {
+            return Err(BackendError::Unavailable("the member has left".to_owned()));
+        }
         let (sender, mut pieces) = mpsc::channel(PIECES_MAX);
         let sender = self.progress.is_some().then_some(sender);
         // Owns the sender, so that the pieces end with the call.
@@ -306,7 +316,8 @@ impl<'r> Attempts<'r> {
         let Ok(request) = InferenceRequest::canary(self.request.model.clone()) else {
             return Blame::None;
         };
-        let (addr, until) = (&self.pool.backends()[index].addr, self.until.at_most(CANARY_TIMEOUT));
+        // Not the caller's deadline, which the caller could make too short for any answer.
+        let (addr, until) = (&self.pool.backends()[index].addr, Deadline::after(CANARY_TIMEOUT));
         let answer = addr
             .generate(until, Box::new(request), None, until, self.pool.rules().member_silence)
             .await;

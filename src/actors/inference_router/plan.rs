@@ -75,11 +75,9 @@ impl InferenceRouterActor {
                 && !route::may_ask_demo(request.tier, backends[index].tier, &stocks, is_alone)
         };
         let is_allowed = |backend: &Backend| {
-            request.backend.as_ref().is_none_or(|it| backend.addr.is_called(it))
+            backend.addr.may_answer(request, rules, members.as_deref())
                 && !(request.is_from_peer && backend.tier == Tier::Pool)
                 && (backend.is_shared || !matches!(client, ClientAddr::Member(_)))
-                && backend.addr.is_among(&rules.members)
-                && members.as_ref().is_none_or(|ids| backend.addr.is_among(ids))
         };
         let (has_models, model) = (stocks.contains(&Stock::Models), request.model.as_deref());
         // A first question goes to whoever is free, however often it was asked.

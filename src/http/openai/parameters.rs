@@ -53,7 +53,7 @@ pub(in crate::http) struct Vendor {
 }
 
 /// Answers to one request: each takes a place of its own at a model.
-const ANSWERS_MAX: usize = 8;
+pub(in crate::http) const ANSWERS_MAX: usize = 8;
 
 /// Where preferences are asked for.
 const PREFERENCES_OF: &str = "$.bizra.preferences_of";

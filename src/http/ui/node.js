@@ -43,13 +43,14 @@ export const question = shared(null);
 let asking = null;
 function askForToken(refusal) {
   asking ??= new Promise((resolve) => {
-    const answer = (given) => {
+    const answer = async (given) => {
       asking = null;
       question.set(null);
       if (given) {
         sessionStorage.setItem(KEY, given);
         token.set(given);
-        reconnect();
+        // Some topics need the token. The call that follows may cause events, so it waits.
+        await connect();
       }
       resolve(Boolean(given));
     };
@@ -123,24 +124,35 @@ export function listen(listener) {
   return () => listeners.delete(listener);
 }
 
-let reconnect = () => {};
+let socket = null;
+let retry;
 
+/** Opens the socket, in place of an earlier one. Resolves when it has subscribed, or has failed. */
 function connect() {
+  clearTimeout(retry);
+  if (socket) {
+    socket.onclose = null;
+    socket.close();
+  }
   const protocols = ["bizra.json"];
   if (token.get()) protocols.push(`bizra.bearer.${token.get()}`);
-  const socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
+  socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
   socket.onopen = () => {
     for (const topic of ["actors", "envelopes", "models", "federation", "consensus", "findings"]) {
       socket.send(JSON.stringify({ type: "subscribe", topic }));
     }
   };
-  socket.onmessage = ({ data }) => {
-    const frame = JSON.parse(data);
-    if (frame.type === "event") listeners.forEach((listener) => listener(frame));
-  };
-  // Some topics need the token, so a socket that was opened without it is replaced.
-  reconnect = () => socket.close();
-  socket.onclose = () => setTimeout(connect, 2000);
+  return new Promise((resolve) => {
+    socket.onmessage = ({ data }) => {
+      const frame = JSON.parse(data);
+      if (frame.type === "subscribed") resolve();
+      if (frame.type === "event") listeners.forEach((listener) => listener(frame));
+    };
+    socket.onclose = () => {
+      resolve();
+      retry = setTimeout(connect, 2000);
+    };
+  });
 }
 
 /** Milliseconds between an event and the request for what it changed; many may come at once. */

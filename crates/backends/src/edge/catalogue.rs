@@ -121,9 +121,15 @@ impl LocalModels {
             // Those that the store gave it go first.
             let own = names(seen);
             seen.aliases.extend(own);
-            let free = seen.aliases.iter().find(|name| !taken.contains(*name));
-            // The last of its names is its path, which no other has.
-            seen.name = free.cloned().unwrap_or_else(|| seen.source.title());
+            let first = seen.aliases.first().cloned().unwrap_or_default();
+            let numbered = (2_usize..).map(|number| format!("{first}-{number}"));
+            let free =
+                seen.aliases.iter().cloned().chain(numbered).find(|name| !taken.contains(name));
+            seen.name = free.unwrap_or_default();
+            // Only an alias, since key holders and members read the name.
+            if let ModelSource::Path(path) = &seen.source {
+                seen.aliases.push(path.display().to_string());
+            }
             taken.insert(seen.name.clone());
         }
         let present = |stamp: &Stamp| all.iter().any(|seen| seen.stamp == Some(*stamp));
@@ -218,15 +224,12 @@ fn is_projector(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PROJECTOR.as_bytes()))
 }
 
-/// The names of a model, the best first: its own, its file's, its path.
+/// The names of a model, the best first: its own, and its file's.
 fn names(seen: &FoundModel) -> Vec<String> {
     let own = seen.peek.as_ref().map(|peek| peek.name.clone()).ok();
     match &seen.source {
         ModelSource::Embedded { name, .. } => vec![(*name).to_owned()],
-        ModelSource::Path(path) => {
-            let file = own.is_some().then(|| stem(path));
-            own.into_iter().chain(file).chain([path.display().to_string()]).collect()
-        }
+        ModelSource::Path(path) => own.into_iter().chain([stem(path)]).collect(),
     }
 }
 

@@ -291,7 +291,8 @@ impl Roster {
                 (was_removed && inviter.by != *id && !stays(id)).then(|| Member {
                     card: member.card.clone(),
                     is_member: false,
-                    version: member.version + 1,
+                    // Not before its inviter's removal, or what it signed until then would be void.
+                    version: inviter.version.max(member.version + 1),
                     by: inviter.by.clone(),
                     role: Some(MemberRole::Member),
                     signature: None,
@@ -493,6 +494,18 @@ mod tests {
         assert_eq!(left(1, 2), [1, 3]);
         assert_eq!(left(2, 1), [2, 4, 5]);
         assert_eq!(left(2, 2), [1, 3, 4, 5], "leaving takes nobody along");
+    }
+
+    #[test]
+    fn what_an_admin_signed_before_its_inviter_was_removed_still_counts() {
+        let mut away = team();
+        away.admit(card(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
+        let mut now = away.clone();
+        now.remove(&peer(3), &key(4), 40).unwrap();
+        now.remove(&peer(2), &key(1), 50).unwrap();
+        now.remove_orphans(|_| false);
+        away.merge(now.entries(), &peer(1));
+        assert_eq!(away.digest(), now.digest());
     }
 
     #[test]

@@ -294,6 +294,12 @@ impl InferenceError {
                 "the backend failed; the node's owner finds the reason in its log"
                     .clone_into(reason);
             }
+            // The caller needs the server's words to mend its request.
+            Self::Rejected(reason) => {
+                let words =
+                    reason.split(' ').map(|word| if is_location(word) { "[hidden]" } else { word });
+                *reason = words.collect::<Vec<_>>().join(" ");
+            }
             Self::UnknownModel { available, .. } => {
                 if let Some(allowed) = allowed {
                     available.retain(|name| allowed.iter().any(|it| is_same_model(it, name)));
@@ -303,6 +309,13 @@ impl InferenceError {
         }
         self
     }
+}
+
+/// Whether a word looks like a path, a URL, an IP address or `host:port`.
+fn is_location(word: &str) -> bool {
+    let bare = word.trim_matches(|it: char| !it.is_alphanumeric());
+    let has_port = bare.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    word.matches(['/', '\\']).count() > 1 || has_port || bare.parse::<std::net::IpAddr>().is_ok()
 }
 
 fn too_long(tokens: usize, context: usize) -> String {

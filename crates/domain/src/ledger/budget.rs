@@ -8,8 +8,8 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::timestamp_text;
 
 use super::{
-    ANONYMOUS, AccessKey, DAY_MS, KEYS_MAX, KeyError, KeyTerms, OWNER, Posting, day_of,
-    member_account,
+    AccessKey, DAY_MS, KEYS_MAX, KeyError, KeyTerms, OWNER, Posting, day_of, member_account,
+    owner_of,
 };
 use crate::rate::ClientAddr;
 
@@ -204,8 +204,9 @@ impl Budgets {
             (ClientAddr::V4(_) | ClientAddr::V6(_), _) => true,
             // A node without keys has one user, who does not always send the token.
             (ClientAddr::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
-            (ClientAddr::Anonymous, Some(owner)) => owner == ANONYMOUS,
-            (_, owner) => owner.is_some() && self.account_of(client).as_deref() == owner,
+            (_, owner) => {
+                self.account_of(client).is_some_and(|it| Some(&*owner_of(client, &it)) == owner)
+            }
         }
     }
 

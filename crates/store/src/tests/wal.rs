@@ -261,3 +261,80 @@ async fn a_transaction_prunes_as_much_as_it_adds() {
         assert_eq!(store.find_envelope(id(512)), Ok(None));
     }
 }
+
+/// The data directory as a crash leaves it, with 40 envelopes that are only in the write-ahead log.
+fn crashed() -> tempfile::TempDir {
+    let (dir, mut bytes) = (tempfile::tempdir().unwrap(), Vec::new());
+    let store = Store::open(dir.path(), 0).unwrap();
+    let log = store.shared.read(about::log).unwrap();
+    drop(store);
+    for number in 0..40 {
+        let packed = crate::log::packed(0, &json(number)).unwrap();
+        let record = crate::wal::WalRecord {
+            number: number.into(),
+            head: head(id(number)),
+            entry: ENTRY,
+            attribution: None,
+            packed,
+        };
+        record.encode(&log, &mut bytes);
+    }
+    fs::write(dir.path().join("node.wal"), bytes).unwrap();
+    anchor::Anchor { log, envelopes: 40 }.write(&anchor::open(dir.path()).unwrap()).unwrap();
+    dir
+}
+
+#[test]
+fn a_flipped_bit_costs_one_envelope_and_is_reported() {
+    // In the length, the checksum and the body of the first record, and further on.
+    for at in [0, 3, 10, 60, 2000, usize::MAX] {
+        let dir = crashed();
+        let mut bytes = fs::read(dir.path().join("node.wal")).unwrap();
+        let at = at.min(bytes.len() - 1);
+        bytes[at] ^= 1;
+        fs::write(dir.path().join("node.wal"), bytes).unwrap();
+        for _ in 0..2 {
+            let store = Store::open(dir.path(), 0).unwrap();
+            let found = (0..40).filter(|it| store.find_envelope(id(*it)) == Ok(Some(json(*it))));
+            assert_eq!(found.count(), 39, "at {at}");
+            assert!(store.loss().unwrap().starts_with("1 acknowledged"), "at {at}");
+        }
+    }
+}
+
+#[test]
+fn a_log_that_is_removed_after_a_crash_is_reported() {
+    assert_eq!(Store::open(crashed().path(), 0).unwrap().loss(), None);
+    let dir = crashed();
+    fs::remove_file(dir.path().join("node.wal")).unwrap();
+    assert!(Store::open(dir.path(), 0).unwrap().loss().unwrap().starts_with("40 acknowledged"));
+}
+
+#[tokio::test]
+async fn the_anchor_counts_an_envelope_before_it_is_acknowledged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), 0).unwrap();
+    for number in 0..3 {
+        append(&store, number).await.unwrap();
+        assert_eq!(anchor::Anchor::read(dir.path()).unwrap().envelopes, u64::from(number) + 1);
+    }
+}
+
+#[tokio::test]
+async fn a_store_with_every_table_is_backed_up_and_rewritten() {
+    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (store, mut batch) = (Store::open(dir.path(), 0).unwrap(), RowBatch::default());
+    let tables = [
+        RowTable::Agents,
+        RowTable::AgentCode,
+        RowTable::Chain,
+        RowTable::Blocks,
+        RowTable::Findings,
+        RowTable::Servers,
+    ];
+    tables.iter().for_each(|table| batch.put(*table, "a", &1));
+    store.write_rows(batch).await.unwrap();
+    snapshot(dir.path(), copy.path()).unwrap();
+    assert_eq!(store.erase(Erasure::All).await, Ok(0));
+    assert!(tables.iter().all(|table| store.row(*table, "a") == Ok(Some(1))));
+}
