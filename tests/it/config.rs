@@ -98,6 +98,7 @@ fn every_key_can_be_set_by_the_environment() {
             ("gossip.advertise", _) => "[\"203.0.113.7:7946\"]".to_owned(),
             ("http.origins", _) => "[\"http://localhost:5173\"]".to_owned(),
             ("http.trusted_proxies", _) => "[\"10.0.0.0/8\"]".to_owned(),
+            ("inference.pool.members", _) => "[]".to_owned(),
             ("inference.ollama.url", _) => "http://box:1".to_owned(),
             ("inference.openai" | "inference.ollama.servers", _) => {
                 "[{name = \"a\", url = \"http://box:1\"}]".to_owned()

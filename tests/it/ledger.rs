@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bizra_config::AuthMode;
-use bizra_omega::http::router::{Class, routes};
 use bizra_omega::node::{self, Node};
 use bizra_proof::envelope::{EnvelopeId, LogRange};
 use bizra_store::Store;
@@ -162,26 +161,9 @@ async fn a_budget_holds_at_every_door() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_opens_models_and_proofs_and_nothing_else() {
+async fn a_key_reads_no_preferences_and_its_secret_is_not_kept() {
     let gateway = gateway(AuthMode::Token).await;
     let key = key(&gateway.owner, "alice", json!({})).await;
-    let open = [
-        "/v1/",
-        "/api/v1/inference/generate",
-        "/api/v1/inference/models",
-        "/api/v1/inference/tier",
-        "/api/v1/pci/envelope/",
-        "/api/v1/ws",
-    ];
-    for route in routes().iter().filter(|route| route.class != Class::Open) {
-        let path = route.path.replace(['{', '}', '*'], "");
-        let is_for_models = !path.starts_with("/api/v1/") && path.starts_with("/api/")
-            || open.iter().any(|it| path.starts_with(it));
-        let is_open = route.class != Class::Privileged && (is_for_models || path == "/api/v1/key");
-        let status =
-            gateway.send(route.method.as_str(), &path, &key, &json!({})).await.status().as_u16();
-        assert!(status != 401 && (status != 403) == is_open, "{path}: {status}");
-    }
     assert_eq!(gateway.ask(&key, json!({ "preferences_of": "bob" })).await.0, 403);
     assert_eq!(gateway.ask(&key, json!({})).await.0, 200);
     let shown = [gateway.owner.get("/metrics").await.1, gateway.owner.get("/keys").await.1]

@@ -46,6 +46,7 @@ mod real_model;
 mod replay;
 mod router;
 mod schedules;
+mod sharing;
 mod supervision;
 mod support;
 mod vectors;

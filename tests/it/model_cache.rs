@@ -119,9 +119,9 @@ async fn every_file_is_listed_with_what_its_header_says_and_loaded_when_it_is_na
 
     let listed = models(&addr).await;
     let names: Vec<_> = listed.iter().map(|model| model.name.as_str()).collect();
-    let broken = folder.path("broken.gguf").display().to_string();
+
     // Two files with one name of their own: the second has that of its file.
-    assert_eq!(names, ["beta", DEMO_NAME, "alpha", "b", &broken]);
+    assert_eq!(names, ["beta", DEMO_NAME, "alpha", "b", "broken"]);
     let alpha = &listed[2];
     assert!(alpha.is_available && !alpha.is_loaded, "its header was read, nothing else");
     assert_eq!((alpha.context_length, alpha.quantization.as_deref()), (Some(128), Some("F32")));
@@ -140,7 +140,7 @@ async fn every_file_is_listed_with_what_its_header_says_and_loaded_when_it_is_na
     let available = ["beta", DEMO_NAME, "alpha", "b"].map(str::to_owned).to_vec();
     let unknown = BackendError::UnknownModel { model: "gamma".into(), available };
     assert_eq!(ask(&addr, Some("gamma")).await, Err(unknown));
-    let Err(BackendError::Unusable(reason)) = ask(&addr, Some(&broken)).await else {
+    let Err(BackendError::Unusable(reason)) = ask(&addr, Some("broken")).await else {
         panic!("it is broken")
     };
     assert!(reason.contains("broken.gguf"), "{reason}");

@@ -366,6 +366,15 @@ async fn refusals_of_the_server_are_told_apart() {
 }
 
 #[tokio::test]
+async fn an_answer_that_ollama_cuts_for_repeating_is_reported_as_cut() {
+    let double = Double::new(&["a:latest"]);
+    let (_root, addr) = start(&double).await;
+    double.script(Script::Stream((0..31).map(|_| frame(" ha")).collect()));
+    let answer = ask(&addr, raw(), None).await.unwrap();
+    assert_eq!((answer.text, answer.finish_reason), (" ha".repeat(31), FinishReason::Length));
+}
+
+#[tokio::test]
 async fn a_broken_stream_never_gives_a_text() {
     let reset = || Err(std::io::ErrorKind::ConnectionReset.into());
     let line = |text: &'static str| Ok(Bytes::from_static(text.as_bytes()));

@@ -33,7 +33,7 @@ async fn answered(client: &Client) -> (u16, Value) {
 }
 
 /// The largest file that the process may write, from now on.
-fn limit_files(process: &Process, bytes: Option<u64>) {
+pub(crate) fn limit_files(process: &Process, bytes: Option<u64>) {
     let pid = Pid::from_raw(i32::try_from(process.child.id().unwrap()).unwrap());
     prlimit(pid, Resource::Fsize, Rlimit { current: bytes, maximum: None }).unwrap();
 }
@@ -162,7 +162,9 @@ async fn a_backup_of_a_running_node_is_whole_and_what_is_restored_does_nothing_t
 
     for (number, copy) in copies.iter().enumerate() {
         let data_dir = other.path().join(format!("node-{number}"));
-        let restore = ["restore", copy.to_str().unwrap()];
+        let passphrase = folder.path().join("passphrase");
+        let restore =
+            ["restore", copy.to_str().unwrap(), "--passphrase-file", passphrase.to_str().unwrap()];
         let (code, out, errors) = bizra(&data_dir, None, &restore).await;
         assert_eq!(code, 0, "{out}{errors}");
         let (code, _, errors) = bizra(&data_dir, None, &restore).await;
@@ -225,7 +227,9 @@ async fn a_restore_that_was_cut_off_is_done_again() {
     // As many of its parts as there are by then lie in the folder, and the others in place.
     for moved in 0..=2 {
         let data_dir = other.path().join(format!("node-{moved}"));
-        let restore = ["restore", copy.to_str().unwrap()];
+        let passphrase = folder.path().join("passphrase");
+        let restore =
+            ["restore", copy.to_str().unwrap(), "--passphrase-file", passphrase.to_str().unwrap()];
         let (code, _, errors) = bizra(&data_dir, None, &restore).await;
         assert_eq!(code, 0, "{errors}");
         let parts = data_dir.join("restoring");

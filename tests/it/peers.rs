@@ -28,6 +28,7 @@ use crate::live::{self, Client, SECOND};
 
 mod chain;
 mod liars;
+mod trust;
 mod visitors;
 
 /// A machine of the federation.

@@ -162,9 +162,9 @@ async fn an_engine_that_is_killed_is_hardly_noticed() {
     // Frozen: it is replaced.
     send(Signal::STOP, &engines(&link));
     assert_eq!(content(&post(&chats, &question).await), content(&theirs));
-    // Frozen in the middle of an answer: that ends within seconds.
+    // Frozen in the middle of a stream: that goes on in the next process.
     let long =
-        json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 2000, "temperature": 0, "stream": true });
+        json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 200, "temperature": 0, "stream": true });
     let client = live::Client::new(node.address(), dir.path());
     let mut stream = client.try_post("/../../v1/completions", &long).await.unwrap();
     while !String::from_utf8_lossy(&stream.chunk().await.unwrap().unwrap()).contains("\"text\":\",")
@@ -172,7 +172,7 @@ async fn an_engine_that_is_killed_is_hardly_noticed() {
     }
     send(Signal::STOP, &engines(&link));
     let rest = tokio::time::timeout(60 * SECOND, stream.text()).await.unwrap().unwrap();
-    assert!(rest.contains("\"error\""), "{rest}");
+    assert!(!rest.contains("\"error\"") && rest.contains("\"finish_reason\":\"length\""), "{rest}");
     assert_eq!(content(&post(&chats, &question).await), content(&theirs));
     // It cannot start for a while: it is tried again.
     let (program, away) = (dir.path().join("llama-server"), dir.path().join("away"));
@@ -388,5 +388,82 @@ async fn an_engine_that_is_installed_answers() {
         "one engine guesses as it was tuned, one does not: {tree}"
     );
     assert!(chances.iter().all(|it| it.as_f64().unwrap() < 0.0), "{chances:?}");
+    node.shutdown().await;
+}
+
+/// A node that runs the demo model, whose context is 512 tokens, in llama.cpp; and the clients of two keys.
+async fn shared_engine(dir: &Path) -> (Node, [live::Client; 2]) {
+    let mut config = config_with_engine(dir);
+    config.inference.edge.model =
+        Some(concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf").into());
+    let node = bizra_omega::node::start(config).await.unwrap();
+    let owner = live::Client::new(node.address(), dir);
+    let holder = async |name| {
+        live::Client::with_token(node.address(), &crate::ledger::key(&owner, name, json!({})).await)
+    };
+    let clients = [holder("alice").await, holder("bob").await];
+    (node, clients)
+}
+
+const COMPLETIONS: &str = "/../../v1/completions";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn requests_that_do_not_fit_the_kv_cache_together_are_all_answered() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, clients) = shared_engine(dir.path()).await;
+    let story = |number: usize, words: usize| {
+        format!("{number}. {}", "Once upon a time there was a cat. ".repeat(words / 8))
+    };
+    // Large prompts beside a small one; then answers that outgrow the cache, streamed and not.
+    let sizes = [
+        (200, Some(60)),
+        (200, Some(60)),
+        (8, Some(8)),
+        (80, None),
+        (80, None),
+        (80, None),
+        (80, None),
+        (8, None),
+    ];
+    for stream in [false, true] {
+        let asked = sizes.iter().enumerate().map(async |(number, (words, max_tokens))| {
+let body = json!({ "prompt": story(number, *words), "max_tokens": max_tokens, "temperature": 0, "stream": stream });
+let (status, answer) = clients[number % 2].post("/inference/generate", &body).await;
+assert_eq!(status, 200, "{answer}");
+let Some(events) = answer.as_str() else { return answer };
+let events = events.lines().filter_map(|it| serde_json::from_str::<Value>(it.strip_prefix("data: ")?).ok());
+let mut events: Vec<_> = events.collect();
+let answer = events.pop().unwrap();
+let shown: String = events.iter().filter_map(|it| it["text"].as_str()).collect();
+assert_eq!(answer["text"], shown, "{answer}");
+answer
+});
+        let answers = futures_util::future::join_all(asked).await;
+        let tokens: Vec<_> =
+            answers.iter().map(|it| crate::ledger::tokens(&it["envelope"])).collect();
+        assert!(
+            tokens[0] + tokens[1] > 512 && tokens[3..].iter().sum::<u64>() > 1500,
+            "{tokens:?}"
+        );
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn the_prompt_cache_is_reused_only_within_an_account() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, [alice, bob]) = shared_engine(dir.path()).await;
+    let cached = async |client: &live::Client| {
+        let body = json!({ "prompt": "Once upon a time there was a cat who had a secret", "max_tokens": 2 });
+        let (status, answer) = client.post(COMPLETIONS, &body).await;
+        assert_eq!(status, 200, "{answer}");
+        answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0)
+    };
+    assert_eq!(cached(&alice).await, 0);
+    assert!(cached(&alice).await > 5);
+    assert_eq!(cached(&bob).await, 0);
+    assert!(cached(&bob).await > 5);
     node.shutdown().await;
 }

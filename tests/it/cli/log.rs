@@ -166,7 +166,7 @@ async fn whoever_keeps_a_checkpoint_notices_a_rewritten_history() {
     stop(node).await;
 
     // What was restored is another log: it lacks entries, or begins with what was seen.
-    let restore = ["restore", backup.to_str().unwrap()];
+    let restore = ["restore", backup.to_str().unwrap(), "--passphrase-file", passphrase];
     let made = bizra(&restored, None, &restore).await;
     assert_eq!(made.0, 0, "{made:?}");
     let node = Process::start_with(&restored, &[("BIZRA_PASSPHRASE_FILE", passphrase)]).await;

@@ -37,6 +37,7 @@ async fn a_node_that_is_alone_tells_it_in_the_words_of_every_client() {
         "mode": "solo",
         "node_id": node_id,
         "peer_id": null,
+        "role": null,
         "listen_addrs": [],
         "gossip_port": 7946,
         "peers": 0,

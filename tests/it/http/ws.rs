@@ -98,6 +98,13 @@ impl Host {
         socket
     }
 
+    /// A socket that has been welcomed, with the token.
+    async fn owners(&self) -> Socket {
+        let mut socket = Socket::with_token(self.address, &self.door.current_token()).await;
+        assert_eq!(socket.hear().await["type"], "welcome");
+        socket
+    }
+
     fn metric(&self, name: &str) -> u64 {
         metric(&self.door.metrics.encode().unwrap(), name)
     }

@@ -63,6 +63,10 @@ impl Client {
         Self { base: format!("http://{address}/api/v1"), token: token.to_owned(), http }
     }
 
+    pub(crate) fn token(&self) -> &str {
+        &self.token
+    }
+
     pub(crate) async fn get(&self, path: &str) -> (u16, Value) {
         let request = self.http.get(format!("{}{path}", self.base)).bearer_auth(&self.token);
         read(request.send().await.unwrap()).await

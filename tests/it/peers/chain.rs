@@ -78,7 +78,7 @@ async fn founded(hosts: std::ops::Range<u8>) -> Vec<Machine> {
     let all =
         join_all(hosts.map(|last| start((tempfile::tempdir().unwrap(), [127, 0, 0, last].into()))))
             .await;
-    let invitation = all[0].invite(all.len() as u32 - 1).await;
+    let invitation = all[0].invite_as(MemberRole::Admin, all.len() as u32 - 1).await;
     for machine in &all[1..] {
         assert_eq!(machine.join(&invitation).await.0, 200);
     }

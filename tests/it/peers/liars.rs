@@ -16,6 +16,10 @@ enum Lie {
     Old,
     /// Another model wrote the text than the proof names.
     OtherModel,
+    /// The token counts are far above what the text can have.
+    Inflated,
+    /// There is no answer at all.
+    Silent,
 }
 
 /// The small model that `machine` gives to nodes, and what it calls itself.
@@ -40,6 +44,7 @@ impl Stranger {
             Lie::Old => EnvelopeId([7; 16]),
             _ => EnvelopeId(from_hex(&asked.envelope_id).unwrap()),
         };
+        let tokens = if lie == Lie::Inflated { 100_000 } else { 24 };
         let draft = EnvelopeDraft {
             id,
             timestamp_ms: clock::now_ms(),
@@ -57,6 +62,8 @@ impl Stranger {
                 "system_hash": null,
                 "parameters": { "max_tokens": 24, "temperature": 0.0, "stop": [] },
                 "finish_reason": "length",
+                "prompt_tokens": tokens,
+                "completion_tokens": tokens,
                 "text": OTHER_TEXT,
             }),
         };
@@ -71,6 +78,7 @@ impl Stranger {
 
     /// Answers as a member that lies.
     async fn deceive(&self, lie: Lie) {
+        let mut held = Vec::new();
         let mut questions = self.network.accept(MEMBERSHIP).unwrap();
         let mut prompts = self.network.accept(WORK).unwrap();
         loop {
@@ -94,6 +102,10 @@ impl Stranger {
                 }
                 Some((_, mut frames)) = prompts.next() => {
                     let asked: WorkRequest = frames.receive_question().await.unwrap();
+                    if lie == Lie::Silent {
+                        held.push(frames);
+                        continue;
+                    }
                     let envelope = self.envelope(&asked, lie);
                     let _ = frames.send(&WorkPiece::Envelope(envelope)).await;
                 }
@@ -252,4 +264,75 @@ async fn a_node_without_the_model_compares_those_that_have_it() {
         400
     );
     assert_eq!(laptop.ask(json!({ "backend": "0123abcd" })).await.0, 503);
+}
+
+/// The outcome of a prompt that only a lying member can answer.
+async fn answer_of(last: u8, lie: Lie) -> Value {
+    let host = trust::start(trust::fresh(last), |it| it.inference.pool.first_token_ms = 3000).await;
+    let liar = Stranger::new(last + 1);
+    liar.enter(&Invitation::from_line(&host.invite(1).await).unwrap()).await;
+    let asking = async {
+        host.until("its model", |peers| peers.iter().any(has_model)).await;
+        host.ask(
+            json!({ "backend": liar.key.public_key().node_id().to_hex(), "max_tokens": 30_000 }),
+        )
+        .await
+        .1
+    };
+    tokio::select! {
+    () = liar.deceive(lie) => unreachable!(),
+    answer = asking => answer,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_counts_of_a_member_are_bounded_by_the_text() {
+    let answer = answer_of(83, Lie::Inflated).await;
+    assert!(crate::ledger::tokens(&answer["envelope"]) < 200, "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_member_is_given_up() {
+    let answer = answer_of(85, Lie::Silent).await;
+    assert_eq!(answer["code"], "TIMEOUT", "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_identity_does_not_reset_reputation() {
+    let host = machine(87, false).await;
+    let invitation = Invitation::from_line(&host.invite(1).await).unwrap();
+    let liar = Stranger::new(88);
+    liar.enter(&invitation).await;
+    let story = async {
+        host.until("its model", |peers| peers.iter().any(has_model)).await;
+        host.ask(json!({ "tier": "pool" })).await;
+        let is_low = |peer: &Value| peer["score"].as_f64().is_some_and(|it| it < 0.8);
+        host.until("the penalty", |peers| is_low(&peers[0])).await;
+        let identity = NodeKey::from_secret(&[89; 32]);
+        let mut card = MemberCard {
+            public_key: identity.public_key().to_hex(),
+            version: 2,
+            ..liar.card().await
+        };
+        let statement = card.statement().unwrap();
+        card.signature = identity.sign(KeyUse::Member, &statement).signature.to_hex();
+        card.transport_signature = liar.key.sign(KeyUse::Member, &statement).signature.to_hex();
+        let join = Question::Join {
+            secret: Invitation::from_line(&host.invite(1).await).unwrap().secret,
+            card,
+        };
+        assert!(matches!(liar.ask(&invitation, &join).await, Answer::Done { .. }));
+        // The restart drops the score that was read under the old identity.
+        let host = chain::start(host.stop().await).await;
+        host.until("its model", |peers| peers.iter().any(has_model)).await;
+        let peer = &host.peers().await[0];
+        assert!(
+            peer["node_id"] == identity.public_key().node_id().to_hex() && is_low(peer),
+            "{peer}"
+        );
+    };
+    tokio::select! {
+    () = liar.deceive(Lie::Altered) => unreachable!(),
+    () = story => {}
+    }
 }

@@ -30,7 +30,7 @@ async fn generate(addr: &Addr<BackendMsg>, raw: RawRequest) -> Result<Generated,
 async fn a_missing_model_is_told_with_its_path_and_the_fix() {
     let path = std::path::Path::new("/nonexistent/model.gguf");
     let (_root, addr) = edge(Some(path)).await;
-    let Err(BackendError::Unavailable(reason)) = generate(&addr, raw(None)).await else {
+    let Err(BackendError::Unusable(reason)) = generate(&addr, raw(None)).await else {
         panic!("there is no such file")
     };
     assert!(reason.contains("/nonexistent/model.gguf") && reason.contains("--model"), "{reason}");

@@ -79,13 +79,13 @@ async fn a_failing_backend_is_left_alone_and_gets_exactly_one_probe() {
     for _ in 0..5 {
         assert_eq!(outcomes(&ask_many(1).await[0])[0].2, "unavailable");
     }
-    assert_eq!(local.asked(), 5);
+    assert_eq!(local.asked(), 6, "five requests and the canary");
     for answer in ask_many(20).await {
         let tried = [(Tier::Local, "local", "open"), (Tier::Edge, "edge", "ok")];
         assert_eq!(outcomes(&answer), tried);
         assert!(answer.is_degraded);
     }
-    assert_eq!(local.asked(), 5, "nobody is sent to it");
+    assert_eq!(local.asked(), 6, "nobody is sent to it");
     // Half a minute later one of many finds out, and it takes its time.
     tokio::time::sleep(30 * SECOND).await;
     // Nobody asked anything, and who scrapes sees it all the same.
@@ -97,10 +97,10 @@ async fn a_failing_backend_is_left_alone_and_gets_exactly_one_probe() {
         let house = house.clone();
         async move { house.generate(Some("local")).await }
     });
-    until(|| local.asked() == 6).await;
+    until(|| local.asked() == 7).await;
     assert_eq!(info(&house, "local").await.breaker, "half_open");
     ask_many(20).await;
-    assert_eq!(local.asked(), 6, "there is one probe");
+    assert_eq!(local.asked(), 7, "there is one probe");
     local.set(gone());
     probing.await.unwrap().unwrap();
     assert_eq!(info(&house, "local").await.breaker, "open");
@@ -108,7 +108,7 @@ async fn a_failing_backend_is_left_alone_and_gets_exactly_one_probe() {
     tokio::time::sleep(59 * SECOND).await;
     local.set(QUICK);
     ask_many(5).await;
-    assert_eq!(local.asked(), 6);
+    assert_eq!(local.asked(), 8, "the probe had its canary");
     tokio::time::sleep(SECOND).await;
     assert_eq!(ask_many(1).await[0].tier, Tier::Local);
     assert!(ask_many(5).await.iter().all(|answer| answer.tier == Tier::Local));
@@ -235,7 +235,7 @@ async fn what_is_known_of_backends_outlives_the_router() {
         let answer = house.generate(Some("local")).await.unwrap();
         assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "open"), "{fault:?}");
     }
-    assert_eq!(local.asked(), 5);
+    assert_eq!(local.asked(), 6, "five requests and the canary");
     let metrics = house.metrics.encode().unwrap();
     for line in [
         "bizra_inference_attempts_total{backend=\"local\",outcome=\"unavailable\"} 5",

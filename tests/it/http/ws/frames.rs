@@ -53,7 +53,7 @@ async fn an_unknown_type_is_an_error_and_the_socket_stays_open() {
 #[tokio::test]
 async fn events_come_to_who_asked_with_their_number_and_time() {
     let host = host().await;
-    let mut socket = host.welcomed().await;
+    let mut socket = host.owners().await;
     host.publish("before");
     socket.subscribe("envelopes").await;
     host.publish("a");
@@ -88,7 +88,7 @@ async fn a_topic_without_a_publisher_is_refused() {
 #[tokio::test]
 async fn a_slow_subscriber_loses_the_oldest_and_is_told_how_many() {
     let host = host().await;
-    let mut socket = host.welcomed().await;
+    let mut socket = host.owners().await;
     socket.subscribe("envelopes").await;
     socket.subscribe("actors").await;
     // All at once: the socket's task has no turn meanwhile.
@@ -266,7 +266,11 @@ async fn closing_the_socket_in_any_way_stops_its_works_within_a_second() {
 #[tokio::test]
 async fn message_pack_says_the_same_in_binary_frames() {
     let host = host().await;
-    let fields = [("sec-websocket-protocol", "bizra.json, bizra.msgpack")];
+    let bearer = format!("Bearer {}", host.door.current_token());
+    let fields = [
+        ("sec-websocket-protocol", "bizra.json, bizra.msgpack"),
+        ("authorization", bearer.as_str()),
+    ];
     let (mut socket, response) = Socket::try_open(host.address, &fields).await.unwrap();
     assert_eq!(response.headers()["sec-websocket-protocol"], "bizra.msgpack");
     assert!(socket.is_packed);

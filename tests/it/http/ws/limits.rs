@@ -121,7 +121,7 @@ async fn sockets_are_among_the_connections_that_may_be_open() {
 #[tokio::test]
 async fn a_socket_follows_so_many_topics() {
     let host = host_with(SocketLimits { subscriptions_max: 2, ..limits() }).await;
-    let mut socket = host.welcomed().await;
+    let mut socket = host.owners().await;
     for topic in ["actors", "envelopes", "actors", "envelopes"] {
         socket.subscribe(topic).await;
     }
@@ -199,7 +199,7 @@ async fn a_reader_that_does_not_read_is_closed_and_holds_up_nobody() {
     let send_timeout = Duration::from_millis(300);
     let sockets = SocketLimits { send_timeout, queue_frames_max: 8, ..limits() };
     let host = host_with(sockets).await;
-    let mut socket = host.socket().await;
+    let mut socket = host.owners().await;
     socket.say(json!({ "type": "subscribe", "topic": "envelopes" })).await;
     // It asks and asks, and takes no answer: what it is told fills every buffer on the way.
     let asking = tokio::spawn(async move {

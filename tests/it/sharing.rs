@@ -1,0 +1,368 @@
+//! Several users on one node: they neither fail nor read each other.
+
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use bizra_config::{Config, ModelServerConfig};
+use bizra_omega::node::{self, Node};
+use futures_util::{SinkExt, StreamExt};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+
+use crate::ledger::key;
+use crate::live::{self, Client, SECOND};
+
+mod data;
+mod matrix;
+
+const GENERATE: &str = "/inference/generate";
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Condition {
+    #[default]
+    Up,
+    /// Lists its model, and answers every prompt with 500.
+    Broken,
+    /// Answers everything with 503.
+    Down,
+    /// Lists no models.
+    Empty,
+    /// Holds back its list of models.
+    Starting,
+}
+
+/// An OpenAI-compatible server with one model. It echoes prompts, and fails those that start with "poison".
+#[derive(Clone, Default)]
+pub(crate) struct Upstream {
+    model: &'static str,
+    condition: watch::Sender<Condition>,
+    requests: Arc<Mutex<Vec<Value>>>,
+    url: String,
+}
+
+impl Upstream {
+    pub(crate) async fn start(model: &'static str) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let upstream = Self { model, url, ..Self::default() };
+        let app = Router::new()
+            .route("/v1/models", get(Self::list))
+            .route("/v1/chat/completions", post(Self::chat))
+            .with_state(upstream.clone());
+        tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
+        upstream
+    }
+
+    async fn list(State(this): State<Self>) -> Response {
+        let mut condition = this.condition.subscribe();
+        if *condition.wait_for(|it| *it != Condition::Starting).await.unwrap() == Condition::Down {
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
+        }
+        let is_empty = *condition.borrow() == Condition::Empty;
+        let models = if is_empty { json!([]) } else { json!([{ "id": this.model }]) };
+        Json(json!({ "object": "list", "data": models })).into_response()
+    }
+
+    async fn chat(State(this): State<Self>, Json(request): Json<Value>) -> Response {
+        let prompt = request["messages"][0]["content"].as_str().unwrap().to_owned();
+        this.requests.lock().unwrap().push(request);
+        let condition = *this.condition.borrow();
+        if prompt == "invalid" {
+            let error = json!({ "error": { "message": format!("bad field in /srv/models/a.py at {}", this.url) } });
+            return (StatusCode::BAD_REQUEST, Json(error)).into_response();
+        }
+        if condition == Condition::Down {
+            return StatusCode::SERVICE_UNAVAILABLE.into_response();
+        }
+        if condition == Condition::Broken || prompt.starts_with("poison") {
+            let error = json!({ "error": { "message": "cannot read /srv/models/a.gguf" } });
+            return (StatusCode::INTERNAL_SERVER_ERROR, Json(error)).into_response();
+        }
+        let message =
+            json!({ "role": "assistant", "content": prompt.chars().take(200).collect::<String>() });
+        let usage = json!({ "prompt_tokens": 23, "completion_tokens": 3, "prompt_tokens_details": { "cached_tokens": 22 } });
+        Json(json!({ "choices": [{ "index": 0, "message": message, "finish_reason": "stop" }], "usage": usage })).into_response()
+    }
+
+    pub(crate) fn set(&self, condition: Condition) {
+        self.condition.send_replace(condition);
+    }
+
+    pub(crate) fn requests(&self) -> Vec<Value> {
+        self.requests.lock().unwrap().clone()
+    }
+
+    pub(crate) fn config(&self) -> ModelServerConfig {
+        let (name, url) = (self.model.to_owned(), self.url.clone());
+        ModelServerConfig { name, url, probe_seconds: 1, ..ModelServerConfig::default() }
+    }
+}
+
+/// A node in front of an [`Upstream`], with two keys.
+struct Team {
+    node: Node,
+    dir: TempDir,
+    upstream: Upstream,
+    owner: Client,
+    alice: Client,
+    bob: Client,
+}
+
+fn config(dir: &Path, upstream: &Upstream) -> Config {
+    let mut config = live::config(dir);
+    config.inference.openai = vec![upstream.config()];
+    config
+}
+
+impl Team {
+    async fn start() -> Self {
+        Self::start_with(Upstream::start("small").await, |_| {}).await
+    }
+
+    async fn start_with(upstream: Upstream, change: impl FnOnce(&mut Config)) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(dir.path(), &upstream);
+        change(&mut config);
+        let node = node::start(config).await.unwrap();
+        let owner = Client::new(node.address(), dir.path());
+        let holder =
+            async |name| Client::with_token(node.address(), &key(&owner, name, json!({})).await);
+        let (alice, bob) = (holder("alice").await, holder("bob").await);
+        Self { node, dir, upstream, owner, alice, bob }
+    }
+
+    fn without_key(&self) -> Client {
+        Client::with_token(self.node.address(), "none")
+    }
+
+    async fn socket(&self, headers: &[(&'static str, String)]) -> Option<Socket> {
+        let address = self.node.address();
+        let mut request = format!("ws://{address}/api/v1/ws").into_client_request().unwrap();
+        for (name, value) in headers {
+            request.headers_mut().insert(*name, value.parse().unwrap());
+        }
+        let stream = TcpStream::connect(address).await.unwrap();
+        Some(tokio_tungstenite::client_async(request, stream).await.ok()?.0)
+    }
+}
+
+type Socket = WebSocketStream<TcpStream>;
+
+fn bearer(client: &Client) -> (&'static str, String) {
+    ("authorization", format!("Bearer {}", client.token()))
+}
+
+async fn subscribes(socket: &mut Socket, topic: &str) -> bool {
+    socket.send(json!({ "type": "subscribe", "topic": topic }).to_string().into()).await.unwrap();
+    loop {
+        let frame = socket.next().await.unwrap().unwrap().into_data();
+        let frame: Value = serde_json::from_slice(&frame).unwrap_or_default();
+        if frame["type"] == "subscribed" || frame["type"] == "error" {
+            return frame["type"] == "subscribed";
+        }
+    }
+}
+
+async fn ask(client: &Client, prompt: &str) -> (u16, Value) {
+    client.post(GENERATE, &json!({ "prompt": prompt })).await
+}
+
+/// The path of the envelope of a new answer.
+async fn answered(client: &Client, prompt: &str) -> String {
+    let (status, answer) = ask(client, prompt).await;
+    assert_eq!(status, 200, "{answer}");
+    format!("/pci/envelope/{}", answer["envelope"]["id"].as_str().unwrap())
+}
+
+/// Waits until both `/health` and `/readyz` say this, and returns the former.
+pub(crate) async fn until_ready(client: &Client, is_ready: bool) -> Value {
+    let reached = async {
+        loop {
+            let (health, readyz) =
+                (client.get("/health").await.1, client.get("/../../readyz").await.0);
+            if health["inference_ready"] == is_ready && (readyz == 200) == is_ready {
+                return health;
+            }
+            tokio::time::sleep(SECOND / 20).await;
+        }
+    };
+    tokio::time::timeout(20 * SECOND, reached).await.expect("readiness follows the router")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failing_requests_of_one_key_do_not_open_the_breaker() {
+    let team = Team::start().await;
+    // Past both rules: five in a row, and half of twenty.
+    for _ in 0..25 {
+        let (status, failed) = ask(&team.alice, "poison").await;
+        assert_eq!(status, 500, "{failed}");
+    }
+    answered(&team.bob, "Hello").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_breaker_shows_in_health_and_in_retry_after() {
+    let team = Team::start().await;
+    until_ready(&team.owner, true).await;
+    team.upstream.set(Condition::Broken);
+    for _ in 0..5 {
+        ask(&team.alice, "Hello").await;
+    }
+    let refused = team.bob.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
+    let wait: u32 = refused.headers()["retry-after"].to_str().unwrap().parse().unwrap();
+    assert!(refused.status() == 503 && (10..=40).contains(&wait), "{refused:?}");
+    assert_eq!(until_ready(&team.owner, false).await["status"], "degraded");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_ready_only_while_its_model_server_is() {
+    let team = Team::start().await;
+    until_ready(&team.owner, true).await;
+    team.upstream.set(Condition::Down);
+    assert_eq!(until_ready(&team.owner, false).await["status"], "degraded");
+    assert_eq!(ask(&team.alice, "Hello").await.0, 503);
+    team.upstream.set(Condition::Up);
+    assert_eq!(until_ready(&team.owner, true).await["status"], "healthy");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_model_is_not_unknown_before_its_server_has_listed_it() {
+    let upstream = Upstream::start("small").await;
+    upstream.set(Condition::Starting);
+    let team = Team::start_with(upstream, |it| it.inference.openai[0].probe_timeout_ms = 200).await;
+    let named =
+        async |model| team.alice.post(GENERATE, &json!({ "prompt": "Hi", "model": model })).await.0;
+    assert_eq!(named("small").await, 503);
+    team.upstream.set(Condition::Up);
+    until_ready(&team.owner, true).await;
+    assert_eq!((named("small").await, named("other").await), (200, 404));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_model_is_not_worth_a_retry_and_its_path_is_for_the_owner() {
+    let team = Team::start_with(Upstream::start("small").await, |config| {
+        let path = config.node.data_dir.join("damaged.gguf");
+        std::fs::write(&path, "GGUF").unwrap();
+        (config.inference.edge.model, config.inference.openai) = (Some(path), Vec::new());
+    })
+    .await;
+    let dir = team.dir.path().to_str().unwrap();
+    for (client, may_know) in [(&team.owner, true), (&team.alice, false)] {
+        let refused = client.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
+        assert_eq!(refused.status(), 503);
+        assert_eq!(refused.headers().get("retry-after"), None);
+        assert_eq!(refused.headers()["x-should-retry"], "false");
+        assert_eq!(refused.text().await.unwrap().contains(dir), may_know);
+        assert_eq!(client.get("/inference/models").await.1.to_string().contains(dir), may_know);
+        let (_, unknown) =
+            client.post(GENERATE, &json!({ "prompt": "Hi", "model": "other" })).await;
+        assert!(
+            unknown.to_string().contains("damaged") && !unknown.to_string().contains(dir),
+            "{unknown}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_holder_learns_no_address_or_path() {
+    let team = Team::start().await;
+    let secrets = [
+        &team.upstream.url["http://".len()..],
+        "127.0.0.1:9",
+        "/srv/models",
+        team.dir.path().to_str().unwrap(),
+    ];
+    let told = async |client: &Client| {
+        let mut all = String::new();
+        for (model, prompt) in
+            [("small", "poison"), ("small", "invalid"), ("other", "Hello"), ("auto", "Hello")]
+        {
+            let messages = json!([{ "role": "user", "content": prompt }]);
+            for (path, stream) in ["/v1/chat/completions", "/v1/messages", "/api/chat"]
+                .map(|it| [(it, false), (it, true)])
+                .concat()
+            {
+                let body = json!({ "model": model, "messages": messages, "max_tokens": 4, "stream": stream });
+                all += &client.post(&format!("/../..{path}"), &body).await.1.to_string();
+            }
+        }
+        all +=
+            &client.post(GENERATE, &json!({ "prompt": "Hi", "tier": "local" })).await.1.to_string();
+        for path in
+            ["/health", "/../../readyz", "/inference/models", "/../../v1/models", "/../tags"]
+        {
+            all += &client.get(path).await.1.to_string();
+        }
+        secrets.into_iter().filter(|it| all.contains(it)).collect::<Vec<_>>()
+    };
+    for condition in [Condition::Up, Condition::Down] {
+        team.upstream.set(condition);
+        until_ready(&team.owner, condition == Condition::Up).await;
+        assert_eq!(told(&team.alice).await, [""; 0], "{condition:?}");
+    }
+    assert_ne!(told(&team.owner).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_prompt_cache_of_a_model_server_is_salted_and_not_reported_to_keys() {
+    let team = Team::start().await;
+    let local = team.without_key();
+    for (client, cached) in
+        [(&team.alice, 0), (&team.bob, 0), (&team.alice, 0), (&local, 0), (&team.owner, 22)]
+    {
+        let body = json!({ "model": "small", "messages": [{ "role": "user", "content": "Hi" }] });
+        let (_, answer) = client.post("/../../v1/chat/completions", &body).await;
+        assert_eq!(
+            answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0),
+            cached,
+            "{answer}"
+        );
+    }
+    let salts: Vec<_> =
+        team.upstream.requests().iter().map(|it| it["cache_salt"].clone()).collect();
+    assert!(salts[0].is_string() && salts[0] == salts[2] && salts[0] != salts[1], "{salts:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_socket_is_closed_when_its_credential_stops_working() {
+    let team = Team::start().await;
+    let open = async |client| team.socket(&[bearer(client)]).await.unwrap();
+    let (mut owners, mut alices, mut bobs) =
+        (open(&team.owner).await, open(&team.alice).await, open(&team.bob).await);
+    assert!(subscribes(&mut owners, "envelopes").await);
+    let close_code = async |socket: &mut Socket| loop {
+        let message = tokio::time::timeout(10 * SECOND, socket.next()).await.unwrap();
+        if let Message::Close(frame) = message.unwrap().unwrap() {
+            return frame.unwrap().code;
+        }
+    };
+    assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
+    assert_eq!(close_code(&mut alices).await, CloseCode::Policy);
+    assert_eq!(team.owner.post("/token/rotate", &json!({})).await.0, 200);
+    assert_eq!(close_code(&mut owners).await, CloseCode::Policy);
+    // Refused, and so still open.
+    assert!(!subscribes(&mut bobs, "actors").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_key_comes_with_a_warning_about_local_callers() {
+    for (mode, is_warned) in
+        [(bizra_config::AuthMode::Local, true), (bizra_config::AuthMode::Token, false)]
+    {
+        let team = Team::start_with(Upstream::start("small").await, |it| it.auth.mode = mode).await;
+        let (code, _, errors) =
+            live::bizra(team.dir.path(), None, &["keys", "create", "carol"]).await;
+        assert_eq!((code, errors.contains("auth.mode = \"token\"")), (0, is_warned), "{errors}");
+    }
+}
