@@ -196,7 +196,7 @@ def decide(machines, folder):
             proposed.result()
         old = machines[-1]
         old.kill()
-        disk = {file: file.read_bytes() for name in ("node.redb", "node.wal", "last-vote-*") for file in old.data.glob(name)}
+        disk = {file: file.read_bytes() for name in ("node.redb", "node.wal", "node.anchor", "last-vote-*") for file in old.data.glob(name)}
         old.start()
         for turn in range(12):
             victim, proposed = machines[1 + turn % (len(machines) - 1)], threads.submit(propose)

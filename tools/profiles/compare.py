@@ -43,7 +43,7 @@ class Upstream(http.server.BaseHTTPRequestHandler):
 
 class Node:
     def __init__(self, stack, program, model, upstream):
-        home = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.home = home = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (home / "node.toml").write_text(f'[[inference.openai]]\nname = "mock"\nurl = "http://127.0.0.1:{upstream}/v1"\n')
         arguments = ["--data-dir", home, "--port", "0", "--model", model]
         log = stack.enter_context(open(home / "log", "w"))

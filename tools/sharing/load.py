@@ -1,0 +1,135 @@
+"""Eight API keys on one llama.cpp engine: python3 tools/sharing/load.py MODEL.gguf LLAMA_SERVER PROGRAM [BASELINE]
+
+mixed: each key sends prompts of 5 to 70 % of the context, a third of them without max_tokens and half of them streamed.
+Then a new node gets the same requests one at a time. Exits with 1 if a request failed.
+
+short: eight callers send short prompts to PROGRAM and to BASELINE (an earlier bizra-api), by turns.
+"""
+
+import argparse
+import concurrent.futures
+import contextlib
+import http.client
+import json
+import pathlib
+import random
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+
+KEYS = 8
+WORDS = "river stone garden window market winter letter bridge forest engine island kitchen mountain teacher".split()
+
+
+class Node(contextlib.ExitStack):
+    def __init__(self, program, options):
+        super().__init__()
+        home = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.log = home / "log"
+        engine = f'engine = "llama-server"\nllama_server = "{options.llama_server.absolute()}"\nmemory_bytes = {options.memory_bytes}'
+        (home / "node.toml").write_text(f"[inference.edge]\n{engine}\n")
+        arguments = ["--data-dir", home, "--port", "0", "--model", options.model]
+        process = self.enter_context(subprocess.Popen([program, *arguments], env={}, stderr=self.enter_context(self.log.open("w"))))
+        self.callback(process.terminate)
+        while '"address"' not in (lines := self.log.read_text()):
+            assert process.poll() is None, lines
+            time.sleep(0.05)
+        self.address = lines.split('"address":"')[1].split('"')[0]
+        token = (home / "api-token").read_text().strip()
+        self.keys = [json.loads(self.call(f"/api/v1/keys/user{n}", token, {})[1])["secret"] for n in range(KEYS)]
+        assert self.chat(0, request(random.Random(0), 8, 1)), "the engine does not start"
+        self.context = json.loads(self.call("/api/v1/inference/models", token)[1])["models"][0]["context_length"]
+
+    def call(self, path, key, body=None):
+        with contextlib.closing(http.client.HTTPConnection(self.address)) as connection:
+            headers = {"content-type": "application/json", "authorization": f"Bearer {key}"}
+            connection.request(*(("GET", path, None) if body is None else ("POST", path, json.dumps(body))), headers)
+            response = connection.getresponse()
+            return response.status, response.read().decode()
+
+    def chat(self, user, body):
+        """Returns the prompt and completion tokens, or None if the request failed."""
+        status, text = self.call("/v1/chat/completions", self.keys[user], body)
+        last = [line.removeprefix("data: ") for line in text.splitlines() if "{" in line][-1]
+        usage = json.loads(last).get("usage")
+        if status != 200 or not usage:
+            print(f"failed: {status} {last}", file=sys.stderr)
+            return None
+        return usage["prompt_tokens"], usage["completion_tokens"]
+
+    def load(self, seconds, make):
+        """Runs all keys for that long. Returns (user, body, tokens) of each request, and the wall time."""
+        start = time.monotonic()
+
+        def run(user):
+            done, draw = [], random.Random(f"{user} {start}")
+            while time.monotonic() < start + seconds:
+                body = make(draw)
+                done.append((user, body, self.chat(user, body)))
+            return done
+
+        with concurrent.futures.ThreadPoolExecutor(KEYS) as pool:
+            done = [one for ones in pool.map(run, range(KEYS)) for one in ones]
+        return done, time.monotonic() - start
+
+
+def request(draw, tokens, max_tokens, stream=False):
+    """The text is random, so that no prompt cache helps. Sampled, since a small model loops when it is greedy."""
+    text = " ".join("The {} is near the {}.".format(*draw.choices(WORDS, k=2)) for _ in range(max(tokens // 7, 1)))
+    messages = [{"role": "user", "content": f"{text}\nSay in one sentence what this text is about."}]
+    body = {"model": "auto", "messages": messages, "temperature": 1, "seed": draw.randrange(1 << 30)}
+    body |= {"max_tokens": max_tokens} if max_tokens else {}
+    return body | ({"stream": True, "stream_options": {"include_usage": True}} if stream else {})
+
+
+def report(title, results, seconds):
+    """Prints one line, and returns the tokens per second."""
+    prompt, completion = (sum(column) for column in zip(*filter(None, results)))
+    rate = (prompt + completion) / seconds
+    print(f"{title:14} {len(results)} requests, {results.count(None)} failed, {prompt} + {completion} tokens, {seconds:.0f} s, {rate:.1f} tokens/s")
+    return rate
+
+
+def mixed(options):
+    def make(draw):
+        # The chat template and the task take about 40 tokens.
+        tokens = int(node.context * draw.uniform(0.05, 0.7)) - 40
+        return request(draw, tokens, draw.choice([None, 32, 128]), draw.random() < 0.5)
+
+    with Node(options.program, options) as node:
+        done, seconds = node.load(options.minutes * 60, make)
+        results = [tokens for _, _, tokens in done]
+        together = report(f"{KEYS} keys", results, seconds)
+        print(f"{'':14} context {node.context}, {node.log.read_text().count('is preempted')} preemptions", flush=True)
+    with Node(options.program, options) as node:
+        start = time.monotonic()
+        alone = report("one at a time", [node.chat(user, body) for user, body, _ in done], time.monotonic() - start)
+    print(f"mixed: ratio {together / alone:.2f}", flush=True)
+    return results.count(None)
+
+
+def short(options):
+    with Node(options.program, options) as new, Node(options.baseline, options) as old:
+        def rate(title, node):
+            done, seconds = node.load(15, lambda draw: request(draw, 8, 32, stream=True))
+            return report(title, [tokens for _, _, tokens in done], seconds)
+
+        ratios = [rate("program", new) / rate("baseline", old) for _ in range(options.rounds)]
+    print(f"short: ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for name in ("model", "llama_server", "program"):
+        parser.add_argument(name, type=pathlib.Path)
+    parser.add_argument("baseline", type=pathlib.Path, nargs="?")
+    parser.add_argument("--minutes", type=float, default=10, help="length of the mixed load; 0 skips it")
+    parser.add_argument("--memory-bytes", type=int, default=0, help="inference.edge.memory_bytes, which limits the context")
+    parser.add_argument("--rounds", type=int, default=5, help="turns of the short load")
+    options = parser.parse_args()
+    failed = options.minutes and mixed(options)
+    if options.baseline:
+        short(options)
+    sys.exit(1 if failed else 0)
