@@ -65,6 +65,7 @@ class Node:
         self.programs, self.data, self.port = programs, folder / str(number), 4700 + number
         self.data.mkdir()
         config = f'[http]\nport = {self.port}\n[gossip]\nhost = "127.0.0.1"\nport = 0\nparallel = {PARALLEL}\n'
+        config += "member_requests_per_minute = 0\nmember_tokens_per_day = 0\n"
         if has_engine:
             engine = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine)
             threading.Thread(target=engine.serve_forever, daemon=True).start()

@@ -39,7 +39,9 @@ class Node(contextlib.ExitStack):
         self.address = lines.split('"address":"')[1].split('"')[0]
         token = (home / "api-token").read_text().strip()
         self.keys = [json.loads(self.call(f"/api/v1/keys/user{n}", token, {})[1])["secret"] for n in range(KEYS)]
-        assert self.chat(0, request(random.Random(0), 8, 1)), "the engine does not start"
+        one, many = (self.chat(0, request(random.Random(0), sentences, 1))[0] for sentences in (1, 11))
+        self.sentence_tokens = (many - one) / 10
+        self.template_tokens = one - self.sentence_tokens
         self.context = json.loads(self.call("/api/v1/inference/models", token)[1])["models"][0]["context_length"]
 
     def call(self, path, key, body=None):
@@ -75,11 +77,12 @@ class Node(contextlib.ExitStack):
         return done, time.monotonic() - start
 
 
-def request(draw, tokens, max_tokens, stream=False):
-    """The text is random, so that no prompt cache helps. Sampled, since a small model loops when it is greedy."""
-    text = " ".join("The {} is near the {}.".format(*draw.choices(WORDS, k=2)) for _ in range(max(tokens // 7, 1)))
+def request(draw, sentences, max_tokens, stream=False):
+    """The text is random, so that no prompt cache helps. The stop string ends a small model that loops, which
+    it would do in one run and not in the other."""
+    text = " ".join("The {} is near the {}.".format(*draw.choices(WORDS, k=2)) for _ in range(max(sentences, 1)))
     messages = [{"role": "user", "content": f"{text}\nSay in one sentence what this text is about."}]
-    body = {"model": "auto", "messages": messages, "temperature": 1, "seed": draw.randrange(1 << 30)}
+    body = {"model": "auto", "messages": messages, "temperature": 0, "stop": ["."]}
     body |= {"max_tokens": max_tokens} if max_tokens else {}
     return body | ({"stream": True, "stream_options": {"include_usage": True}} if stream else {})
 
@@ -94,9 +97,8 @@ def report(title, results, seconds):
 
 def mixed(options):
     def make(draw):
-        # The chat template and the task take about 40 tokens.
-        tokens = int(node.context * draw.uniform(0.05, 0.7)) - 40
-        return request(draw, tokens, draw.choice([None, 32, 128]), draw.random() < 0.5)
+        tokens = node.context * draw.uniform(0.05, 0.7) - node.template_tokens
+        return request(draw, int(tokens / node.sentence_tokens), draw.choice([None, 32, 128]), draw.random() < 0.5)
 
     with Node(options.program, options) as node:
         done, seconds = node.load(options.minutes * 60, make)
@@ -113,7 +115,7 @@ def mixed(options):
 def short(options):
     with Node(options.program, options) as new, Node(options.baseline, options) as old:
         def rate(title, node):
-            done, seconds = node.load(15, lambda draw: request(draw, 8, 32, stream=True))
+            done, seconds = node.load(15, lambda draw: request(draw, 1, 32, stream=True))
             return report(title, [tokens for _, _, tokens in done], seconds)
 
         ratios = [rate("program", new) / rate("baseline", old) for _ in range(options.rounds)]
