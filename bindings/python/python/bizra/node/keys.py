@@ -17,7 +17,8 @@ class Keys:
         """Makes a key and returns its secret, which the node does not keep.
 
         The terms are ``models``, ``tokens_per_day``, ``requests_per_minute``, ``expires`` (RFC 3339),
-        ``fallback_model`` and ``priority`` (1 to 10). What is left out has no limit.
+        ``fallback_model``, ``priority`` (1 to 10) and ``allowed_members`` (node ids). What is left out has
+        no limit.
         """
         return str(self._port.create(name, json.dumps(terms)).wait()["secret"])
 
@@ -26,7 +27,7 @@ class Keys:
         return str((await answer(self._port.create(name, json.dumps(terms))))["secret"])
 
     def list(self) -> List[Dict[str, Any]]:
-        """Each key's ``name``, ``terms``, ``expired``, ``tokens_today`` and ``tokens_reserved``."""
+        """Each key's ``name``, ``terms``, ``expired``, ``suspended``, ``tokens_today``, ``tokens_reserved``."""
         return self._port.list().wait()
 
     async def alist(self) -> List[Dict[str, Any]]:
