@@ -298,7 +298,8 @@ def _offered(node: Node, at: int, backend: _Backend) -> List[str]:
 def _model(node: Node, at: int, backend: _Backend) -> Optional[str]:
     """The model to ask for by name, so that no other backend of the tier answers."""
     if backend.kind == "edge":
-        return None
+        # Unless it is named, the demo does not stand in for a server that is down.
+        return None if backend.place else "bizra-demo"
     if backend.model is not None:
         return backend.model
     offered = _offered(node, at, backend)
