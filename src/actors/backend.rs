@@ -11,7 +11,8 @@ use bizra_backends::model_server::ServerAnswer;
 use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
-    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, WaitStage, estimate,
+    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, PROGRESS_INTERVAL,
+    WaitStage, estimate,
 };
 use bizra_proof::bytes::to_hex;
 use futures_util::FutureExt;
@@ -117,9 +118,6 @@ const PREEMPTIONS_MAX: u32 = 64;
 
 /// Identical tokens in a row after which Ollama ends a stream without a last frame.
 const REPEATS_CUT: usize = 30;
-
-/// Least time between two signs of progress for tokens that are not streamed.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The answer to one request so far, across preemptions.
 #[derive(Debug)]

@@ -31,13 +31,13 @@ pub struct Turn {
 /// Result of a turn.
 pub type TurnOutcome = (Effects, Result<Next, TurnError>);
 
-/// What the place answers, or why it does not, in words for the guest.
+/// Result of a host call. The guest reads the error text.
 pub type HostAnswer<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
 
 /// An answer of a model.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Completion {
-    /// Its text.
+    /// Generated text.
     pub text: String,
     /// Tokens of prompt and text.
     pub tokens: u64,
@@ -45,7 +45,7 @@ pub struct Completion {
     pub proof: (String, String),
 }
 
-/// What a place does for a guest. The sandbox has checked the permit before it asks.
+/// Host functions of a guest. The sandbox has checked the permit before it asks.
 pub trait Host: Send + Sync {
     /// Asks a model.
     fn generate(&self, prompt: String, max_tokens: u64) -> HostAnswer<'_, Completion>;
@@ -63,7 +63,7 @@ pub trait Host: Send + Sync {
     fn read(&self, folder: String, path: String) -> HostAnswer<'_, String>;
 }
 
-/// Why a turn came to nothing.
+/// Failure of a turn.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TurnError {
     /// An amount of the permit is used up, which ends the agent.
@@ -74,14 +74,14 @@ pub enum TurnError {
     Failed(String),
 }
 
-/// What a turn has done. Usage and log count also when it fails.
+/// Outcome of a turn. Usage and log count also when it fails.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Effects {
     /// The agent's usage, with this turn.
     pub usage: Usage,
-    /// Its log, with this turn.
+    /// Agent log, including this turn.
     pub log: AgentLog,
-    /// Its new checkpoint.
+    /// New checkpoint.
     pub storage: BTreeMap<String, String>,
     /// See [`Agent::proofs`].
     pub proofs: Vec<(String, String)>,
@@ -98,7 +98,7 @@ impl Effects {
     }
 }
 
-/// What a permit names a component by.
+/// Digest by which a permit names a component.
 pub fn code_digest(bytes: &[u8]) -> String {
     domain_separated_digest(bytes).to_hex()
 }

@@ -152,7 +152,7 @@ pub(super) enum Command {
     },
     /// Remove another machine, and those it invited, from the federation; for admins
     Remove {
-        /// Its name or node id, as peers prints it
+        /// Name or node id of the member, as bizra peers prints it
         node: String,
     },
     /// Set the name by which other machines know this one
@@ -162,7 +162,7 @@ pub(super) enum Command {
     },
     /// Trust another machine again whose answers were not what they said
     Forgive {
-        /// Its name or node id, as peers prints it
+        /// Name or node id of the member, as bizra peers prints it
         node: String,
     },
     /// Ask every machine that offers a model the same, and see whether their answers agree
@@ -351,7 +351,7 @@ pub(super) struct ActorsArgs {
 pub(super) enum ActorsCommand {
     /// Make an actor fail; its supervisor starts it again
     Stop {
-        /// Its name in the tree
+        /// Actor name in the supervision tree
         name: String,
         /// How to fail; all but error need chaos.enabled [default: error]
         #[arg(long, value_parser = faults())]
@@ -372,10 +372,10 @@ pub(super) enum GatesCommand {
     Check {
         /// The content; - is standard input
         content: String,
-        /// Its signal-to-noise score, as claimed
+        /// Claimed signal-to-noise score
         #[arg(long, value_name = "SCORE")]
         snr: Option<f64>,
-        /// Its excellence score, as claimed
+        /// Claimed excellence score
         #[arg(long, value_name = "SCORE")]
         ihsan: Option<f64>,
         /// application/json if it must be JSON
@@ -418,7 +418,7 @@ pub(super) enum IdentityCommand {
     List,
     /// Let another key sign from now on
     Activate {
-        /// Its node id, as list prints it
+        /// Node id, as list prints it
         #[arg(value_parser = parse_node_id)]
         node_id: NodeId,
     },
@@ -463,7 +463,7 @@ pub(super) enum IdentityCommand {
 pub(super) enum KeystoreCommand {
     /// Write a key to a file that a passphrase opens; only while no node runs
     Export {
-        /// Its node id [default: the key that signs]
+        /// Node id [default: the key that signs]
         #[arg(value_parser = parse_node_id)]
         node_id: Option<NodeId>,
         /// Where to; nothing may be there yet
@@ -501,12 +501,12 @@ pub(super) enum KeystoreCommand {
 pub(super) enum PeersCommand {
     /// Refuse another machine on this node alone; needs no admin, and works for validators too
     Block {
-        /// Its name or node id, as peers prints it
+        /// Name or node id of the member, as bizra peers prints it
         node: String,
     },
     /// Speak with a blocked machine again
     Unblock {
-        /// Its name or node id, as peers prints it
+        /// Name or node id of the member, as bizra peers prints it
         node: String,
     },
 }

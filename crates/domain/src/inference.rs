@@ -320,6 +320,9 @@ impl Generated {
     }
 }
 
+/// Least time between two signs of progress for tokens that are not streamed.
+pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
 /// What is known of an answer before it is whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AnswerPiece {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bizra_domain::gossip::roster::transport_key;
 use bizra_domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
-use bizra_domain::inference::{AnswerPiece, InferenceRequest};
+use bizra_domain::inference::{AnswerPiece, InferenceRequest, PROGRESS_INTERVAL};
 use bizra_domain::rate::ClientAddr;
 use bizra_p2p::FrameStream;
 use bizra_proof::bytes::from_hex;
@@ -24,9 +24,6 @@ use crate::messages::inference_router::Progress;
 
 /// Pieces of text that wait for a slow network. Then the model waits.
 const PIECES_MAX: usize = 32;
-
-/// Least time between two signs of progress.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When to ask again a node that is busy.
 const BUSY_WAIT_MS: u64 = 1000;
