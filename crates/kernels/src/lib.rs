@@ -48,6 +48,61 @@ pub fn attend(query: &[f32], keys: &[f32], values: &[f32], out: &mut [f32]) {
     });
 }
 
+/// GELU with the error function (Hendrycks and Gimpel, 2016), in place. The absolute error is below 1e-6 times `|x|`.
+pub fn gelu(values: &mut [f32]) {
+    Arch::new().dispatch(
+        #[inline(always)]
+        || {
+            for x in values {
+                // Abramowitz and Stegun, 7.1.26: the complementary error function.
+                let z = x.abs() * std::f32::consts::FRAC_1_SQRT_2;
+                let t = 1.0 / (1.0 + 0.327_591_1 * z);
+                let terms = [-1.453_152_1, 1.421_413_8, -0.284_496_72, 0.254_829_6];
+                let tail = 0.5
+                    * t
+                    * terms.iter().fold(1.061_405_4, |sum, term| sum * t + term)
+                    * exp_negative(-z * z);
+                *x *= if *x > 0.0 { 1.0 - tail } else { tail };
+            }
+        },
+    );
+}
+
+/// Softmax of each row of `width` values times `scale`, which is positive, in place.
+pub fn softmax(values: &mut [f32], width: usize, scale: f32) {
+    Arch::new().dispatch(
+        #[inline(always)]
+        || {
+            for row in values.chunks_mut(width.max(1)) {
+                let highest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+                for x in row.iter_mut() {
+                    *x = exp_negative((*x - highest) * scale);
+                }
+                let factor = 1.0 / row.iter().sum::<f32>();
+                for x in row {
+                    *x *= factor;
+                }
+            }
+        },
+    );
+}
+
+/// `e^x` for `x <= 0`, with a relative error below 1e-6. Unlike `f32::exp` it vectorizes. NaN stays NaN.
+#[inline(always)]
+fn exp_negative(x: f32) -> f32 {
+    // Adding this rounds to an integer, which the low bits then hold.
+    const ROUNDER: f32 = 12_582_912.0;
+    let x = if x < -87.0 { -87.0 } else { x };
+    let shifted = x * std::f32::consts::LOG2_E + ROUNDER;
+    let power = shifted - ROUNDER;
+    // ln 2 in two parts, so that the first product is exact.
+    let rest = x - power * (355.0 / 512.0) + power * 2.121_944_4e-4;
+    let series = [1.0 / 120.0, 1.0 / 24.0, 1.0 / 6.0, 0.5, 1.0, 1.0]
+        .iter()
+        .fold(1.0 / 720.0, |sum, term| sum * rest + term);
+    series * f32::from_bits(shifted.to_bits().wrapping_add(127) << 23)
+}
+
 /// The product of two vectors.
 #[inline(always)]
 fn dot(a: &[f32], b: &[f32]) -> f32 {
@@ -61,4 +116,30 @@ fn dot(a: &[f32], b: &[f32]) -> f32 {
     }
     let rest: f32 = a_rest.iter().zip(b_rest).map(|(a, b)| a * b).sum();
     sums.iter().sum::<f32>() + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_approximations_keep_their_bounds() {
+        for x in (0..870).map(|tenths| -(tenths as f32) / 10.0) {
+            assert!((exp_negative(x) / x.exp() - 1.0).abs() < 1e-6, "{x}");
+        }
+        let mut values = [-100.0, -1.0, 0.0, 0.5, 3.0, 100.0];
+        gelu(&mut values);
+        for (value, exact) in
+            values.iter().zip([0.0, -0.158_655_26, 0.0, 0.345_731_23, 2.995_950_2, 100.0])
+        {
+            assert!((value - exact).abs() < 1e-6, "{value} {exact}");
+        }
+        let mut rows = [0.0, 2.0 * 3.0_f32.ln(), 1e30, -1e30];
+        softmax(&mut rows, 2, 0.5);
+        assert!(
+            rows.iter()
+                .zip([0.25, 0.75, 1.0, 0.0])
+                .all(|(value, exact)| (value - exact).abs() < 1e-6)
+        );
+    }
 }
