@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 
 use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings, on_path};
-use bizra_config::Speculation;
 use bizra_domain::inference::answer::AnswerPart;
 use bizra_domain::inference::conversation::{ChatTurn, Role};
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer, GAP_MAX, MEAN_GAP_MAX};
@@ -176,11 +175,8 @@ async fn start(model: &Path, program: &Path) -> Result<LlamaServer, Failure> {
     let settings = LlamaServerSettings {
         program: program.to_owned(),
         context_tokens: 4096,
-        projector: None,
         parallel: PARALLEL,
-        threads: 0,
-        speculation: Speculation::None,
-        is_optional: false,
+        ..LlamaServerSettings::default()
     };
     Ok(LlamaServer::start(model, &settings).await?)
 }

@@ -185,11 +185,8 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
     let settings = LlamaServerSettings {
         program: program.clone(),
         context_tokens: 8192,
-        projector: None,
         parallel: 4,
-        threads: 0,
-        speculation: Speculation::None,
-        is_optional: false,
+        ..LlamaServerSettings::default()
     };
     let ways = [
         ("llama-server", Way::Direct(LlamaServer::start(&model, &settings).await?.into())),

@@ -90,6 +90,7 @@ pub mod http {
     mod health;
     mod identity;
     mod inference;
+    mod infill;
     mod ledger;
     pub mod limits;
     mod mcp;
@@ -108,6 +109,7 @@ pub mod http {
     pub mod rate;
     pub mod request_id;
     mod request_log;
+    mod rerank;
     pub mod router;
     pub mod server;
     mod shared;

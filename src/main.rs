@@ -1,10 +1,11 @@
 //! The node: reads its command line and configuration, runs, and stops when it is told to.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bizra_config::{Config, ValueSources};
 use bizra_domain::passphrase::Passphrase;
@@ -84,7 +85,11 @@ fn start() -> ExitCode {
     if let Some(other) = model.filter(|model| !is_gguf(model)) {
         return usage(&format!("--model: {} is no GGUF file", other.display()));
     }
-    let runtime = match tokio::runtime::Runtime::new() {
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .on_thread_park(release_memory)
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => return failed(&error.to_string()),
     };
@@ -92,6 +97,17 @@ fn start() -> ExitCode {
     // The node has stopped, or is not to be waited for: nor are its blocking threads.
     runtime.shutdown_background();
     code
+}
+
+/// Returns freed memory to the system, at most every few seconds for each thread. mimalloc does so only while it
+/// allocates, so an idle node would keep what its last requests used.
+fn release_memory() {
+    const INTERVAL: Duration = Duration::from_secs(5);
+    thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
+    if LAST.get().elapsed() >= INTERVAL {
+        mimalloc::collect(true);
+        LAST.set(Instant::now());
+    }
 }
 
 /// Whether a file begins as models do. One that cannot be read is for the node to complain about.

@@ -7,11 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_backends::models::ModelStore;
 use bizra_config::{Config, InferenceConfig};
-use bizra_domain::embedding::Embed;
+use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::federation::ProposalBounds;
 use bizra_domain::inference::Tier;
 use bizra_domain::passphrase::Passphrase;
+use bizra_engine::generate::GenerateLimits;
 use bizra_gates::constitution::Constitution;
 use bizra_os::machine::free_bytes;
 use bizra_os::{clock, process};
@@ -181,7 +183,7 @@ async fn assemble<T>(
     config: &Config,
     ground: NodeResources,
     drain: Duration,
-    open: impl FnOnce(&ChildPlanner<'_>, &Handles, &Metrics, Arc<dyn Embed>) -> (Option<ChildSpec>, T),
+    open: impl FnOnce(&ChildPlanner<'_>, &Handles, &Metrics, EmbedderId) -> (Option<ChildSpec>, T),
 ) -> Result<(Embedded, T), StartError> {
     let NodeResources { lock, store, keystore, constitution, servers, embedder } = ground;
     let (data_dir, file) = (config.node.data_dir.clone(), config.gates.constitution.clone());
@@ -232,10 +234,16 @@ async fn assemble<T>(
     };
     let (ledger_child, ledger) = plan.actor(ledger::NAME, move || ledger_actor.clone());
 
-    let edge_backend =
-        backend::edge::EdgeBackend::from_config(&config.inference.edge, data_dir.clone())
-            .publishing_to(&events);
-    let parallel = edge_backend.parallel();
+    let (encoder, limits) = (config.embedding.model.clone(), GenerateLimits::default());
+    let edge_backend = backend::edge::EdgeBackend::with(
+        &config.inference.edge,
+        Some(data_dir.clone()),
+        encoder,
+        limits,
+    )
+    .publishing_to(&events);
+    let edge_parallel = edge_backend.parallel();
+    let parallel = *edge_parallel.borrow();
     let (edge_child, edge) =
         plan.worker(backend::edge::NAME, parallel, move || edge_backend.clone());
 
@@ -268,6 +276,7 @@ async fn assemble<T>(
         &metrics,
         Some(events.clone()),
     )
+    .following(edge_parallel)
     .sealing_into(&store, &accounts);
     let (router_child, inference) =
         plan.actor(inference_router::NAME, move || router_actor.clone());
@@ -275,6 +284,7 @@ async fn assemble<T>(
     let inference_child = plan.group(plan::INFERENCE, inference_children);
 
     let gossip_actor = gossip::GossipActor {
+        models: ModelStore::from_config(config),
         membership: membership.clone(),
         config: config.gossip.clone(),
         identity: identity.clone(),
@@ -282,7 +292,7 @@ async fn assemble<T>(
         limits: config.inference.request_limits(),
         gates: gates.clone(),
         store: Arc::clone(&store),
-        places,
+        places: places.clone(),
         reports: Arc::new(Mutex::new(reports)),
         answers: Arc::new(Mutex::new(answers)),
         edge,
@@ -310,7 +320,8 @@ async fn assemble<T>(
         now_ms: clock::now_ms,
     };
     let (memory_child, pattern_memory) = plan.actor(pattern_memory::NAME, move || memory.clone());
-    let models_actor = models::ModelsActor::from_config(config, events.clone(), metrics.pulls())?;
+    let models_actor =
+        models::ModelsActor::from_config(config, places, events.clone(), metrics.pulls())?;
     let (models_child, models) = plan.actor(models::NAME, move || models_actor.clone());
     let preferences_actor =
         preferences::PreferencesActor::from_config(&config.preferences, &store, &metrics);
@@ -386,7 +397,7 @@ async fn assemble<T>(
         agents_child,
         audit_child,
     ];
-    let (http_child, opened) = open(&plan, &handles, &metrics, embedder);
+    let (http_child, opened) = open(&plan, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
     let settings = plan.settings();
     let root = Root::start(supervisor, settings, children).await.map_err(StartError::Actors)?;

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use bizra_backends::model_server::ServerAnswer;
 use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
     AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, PROGRESS_INTERVAL,
@@ -24,6 +25,25 @@ use crate::messages::addr::{Deadline, Reply};
 /// What is said of a model that was asked typed questions and takes none.
 const NO_DECISIONS: &str = "answers no typed questions: that takes a decision model, such as ggml-org/Julia-1-GGUF in \
                             llama.cpp, or nimble in Ollama 0.35";
+
+/// The error for a model that does not serve requests of `form`.
+fn wrong_form(model: &str, form: Form) -> BackendError {
+    let (field, reason) = match form {
+        Form::Chat | Form::Completion => ("model", "does not generate text; name a chat model"),
+        Form::Decision => ("questions", NO_DECISIONS),
+        Form::Infill => (
+            "suffix",
+            "was not trained to fill in the middle; name a code model, such as qwen2.5-coder:1.5b",
+        ),
+        Form::Embedding => {
+            ("model", "gives no embeddings; name an embedding model, such as all-minilm")
+        }
+        Form::Rerank => {
+            ("model", "does not rank documents; name a rerank model, such as ms-marco-minilm")
+        }
+    };
+    BackendError::Unable { field, reason: format!("{model} {reason}") }
+}
 
 /// Waits until nobody wants the answer any more, and says why.
 async fn until_unwanted(
@@ -323,6 +343,7 @@ impl Received {
             mut calls,
             mut logprobs,
             stop_sequence,
+            vectors,
         } = self.end;
         name_calls(&mut calls);
         // More may have been asked for than was wanted.
@@ -340,6 +361,8 @@ impl Received {
             stop_sequence,
             calls,
             logprobs,
+            vectors,
+            sampling: None,
             model,
             model_digest,
             engine,

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
 use bizra_p2p::link::{BadAnswer, PeerPlace, ProvenAnswer};
@@ -26,6 +27,7 @@ use crate::messages::inference_router::InferenceMsg;
 use crate::metrics::FederationMeter;
 
 mod checks;
+mod copy;
 mod exchange;
 mod members;
 mod receipts;
@@ -60,6 +62,8 @@ pub struct GossipActor {
     pub answers: Arc<Mutex<mpsc::Receiver<ProvenAnswer>>>,
     /// Has the models that check answers.
     pub edge: Addr<BackendMsg>,
+    /// The installed models, which members may be allowed to copy.
+    pub models: ModelStore,
     /// Where it tells of what it sees.
     pub events: Events,
     /// Counts what it sees.

@@ -31,7 +31,7 @@ use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{EnvelopeId, SealError};
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use crate::actor::{Actor, Failure, MessageContext};
@@ -246,6 +246,8 @@ pub struct InferenceRouterActor {
     /// Where answers are logged. What could not be is not worked out.
     store: Option<Arc<Store>>,
     accounts: Accounts,
+    /// Requests that the first backend works on at once, if that can change.
+    first_parallel: Option<watch::Receiver<usize>>,
 }
 
 impl InferenceRouterActor {
@@ -273,7 +275,14 @@ impl InferenceRouterActor {
             store: None,
             meanings: Arc::default(),
             accounts: Accounts::default(),
+            first_parallel: None,
         }
+    }
+
+    /// The same, whose first backend works on as many requests at once as `parallel` says at the time.
+    #[must_use]
+    pub fn following(self, parallel: watch::Receiver<usize>) -> Self {
+        Self { first_parallel: Some(parallel), ..self }
     }
 
     /// The same, which refuses requests at once while their answers could not be logged in `store`, and holds
@@ -301,6 +310,12 @@ impl Actor for InferenceRouterActor {
         context: MessageContext,
         (): &mut (),
     ) -> Result<(), Failure> {
+        // Never marked as seen, so this holds from the first change on.
+        if let Some(parallel) =
+            self.first_parallel.as_ref().filter(|it| it.has_changed().unwrap_or(false))
+        {
+            self.pool.set_parallel(0, *parallel.borrow());
+        }
         let router = self.clone();
         match message {
             InferenceMsg::Generate {
@@ -332,6 +347,17 @@ impl Actor for InferenceRouterActor {
                             outcome
                                 .map(Box::new)
                                 .map_err(|error| redact(error, &id, client, &accounts)),
+                        );
+                    }
+                });
+            }
+            InferenceMsg::KeepAlive { client, model, keep_alive, mut reply } => {
+                let deadline = context.deadline();
+                context.spawn(async move {
+                    let work = router.keep_alive(client, model, keep_alive, deadline);
+                    if let Some(outcome) = unless_abandoned(&mut reply, work).await {
+                        reply.send(
+                            outcome.map_err(|error| redact(error, "", client, &router.accounts)),
                         );
                     }
                 });
@@ -378,6 +404,10 @@ impl InferenceRouterActor {
         envelope_id: Option<EnvelopeId>,
         deadline: Deadline,
     ) -> Result<Answer, InferenceError> {
+        if request.model.is_none() && (request.form.is_task() || request.form == Form::Infill) {
+            request.model =
+                Some(self.default_model(&request, client, deadline.at_most(STEP_WAIT)).await?);
+        }
         // A key may know a model by another of its names.
         if let (Some(allowed), Some(asked)) = (self.accounts.models_of(client), &mut request.model)
             && !allowed.contains(asked)
@@ -433,7 +463,9 @@ impl InferenceRouterActor {
             });
         }
         let asked = [
-            ("input", Some(request.prompt.clone())),
+            // The texts of a task are data: no model follows them, and nothing is generated from them.
+            ("input", (!request.form.is_task()).then(|| request.prompt.clone())),
+            ("suffix", request.suffix.clone().filter(|it| !it.is_empty())),
             ("system", request.system.clone()),
             ("history", request.history_text()),
             ("tools", request.tools.as_ref().map(|tools| tools.text())),
@@ -453,7 +485,7 @@ impl InferenceRouterActor {
             Some(_) => deadline.remaining() / 4,
             None => (deadline.remaining() / 10).min(RESERVE_MAX),
         });
-        let mut attempts = Attempts::new(&self.pool, &request, hold, progress, until, deadline);
+        let mut attempts = Attempts::new(&self, &request, hold, progress, until, deadline);
         let (tier, mut generated) = match attempts.run(&plan.steps).await {
             Err(InferenceError::Unable { field, reason }) => {
                 let reason = self.able(&request, reason, hold.client, step()).await;
@@ -483,6 +515,7 @@ impl InferenceRouterActor {
         let is_degraded = route::is_degraded(request.tier, tier);
 
         let (attempts, queued) = attempts.into_done();
+        request.sampling = generated.sampling.take().map_or(request.sampling, |used| *used);
         let proof = AnswerProof {
             request_id: &request_id,
             id: envelope_id,
@@ -534,7 +567,7 @@ impl InferenceRouterActor {
         let able = models.filter(|it| {
             (!is_taught || it.calls_tools)
                 && (!has_images || it.reads_images)
-                && (!is_decision || it.decides)
+                && (!is_decision || it.forms.contains(&Form::Decision))
                 && self.accounts.allows(client, it)
         });
         let able: Vec<_> = able.map(|it| it.name).collect();
@@ -576,6 +609,7 @@ impl InferenceRouterActor {
         let content = match *name {
             "input" => "the prompt",
             "system" => "the system text",
+            "suffix" => "the suffix",
             "history" => "what was said before",
             "tools" => "the description of the tools",
             "calls" => "a call of a tool",

@@ -1,24 +1,29 @@
 //! Brings models to this machine and keeps them: pulls run beside the actor and outlive it, at most
 //! two at a time. The rules are in `bizra_domain::model_store`, the work in `bizra_backends::models`.
 
+mod members;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bizra_backends::models::download::pull;
 use bizra_backends::models::hub::Hub;
+use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{ModelStore, ModelStoreError, StopFlag, catalogue};
 use bizra_config::Config;
-use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
+use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::index::IndexError;
 use bizra_domain::model_store::listing::{ModelsError, RemovedModel, StoreListing, VerifiedModel};
 use bizra_domain::model_store::pulls::{Begun, PullInfo, PullState, Pulls, RUNNING_MAX};
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
+use bizra_p2p::link::PeerPlace;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext, run_blocking};
+use crate::actors::models::members::MemberLinks;
 use crate::messages::addr::{Deadline, Reply, unless_abandoned};
 use crate::messages::event::{Event, Events, ModelEvent};
 use crate::messages::models::ModelsMsg;
@@ -71,28 +76,38 @@ impl ModelsActor {
         }
     }
 
-    /// What the configuration asks for.
+    /// What the configuration asks for. `members` are asked for files before the hub is.
     ///
     /// # Errors
     /// When the catalogue cannot be read.
     pub fn from_config(
         config: &Config,
+        members: Vec<PeerPlace>,
         events: Events,
         meter: PullMeter,
     ) -> Result<Self, ModelStoreError> {
         let models = &config.inference.models;
         let store = ModelStore::from_config(config);
         let catalogue = catalogue(models.catalogue.as_deref())?;
-        let hub = Hub::from_config(models);
+        let hub =
+            Hub::from_config(models).map(|hub| hub.with_members(Arc::new(MemberLinks(members))));
         Ok(Self::new(store, catalogue, hub, events, meter))
     }
 
-    fn begin(&self, name: &ModelName) -> Result<PullInfo, ModelsError> {
-        let Some(entry) = self.catalogue.find(name) else {
-            return Err(to_models_error(self.store.unknown(name.as_str(), &self.catalogue)));
-        };
+    async fn begin(&self, name: ModelName, from: Option<String>) -> Result<PullInfo, ModelsError> {
         let hub = self.hub.clone().map_err(ModelsError::Failed)?;
-        let begun = self.work.pulls().begin(name, entry.first().download().0, clock::shown_ms())?;
+        let entry = self.catalogue.find(&name);
+        // A name that only this machine or a member can know is looked up first, so that a wrong one is an error at once.
+        let plan = match from {
+            Some(from) => Some(PullPlan::of_member(&hub, &name, &from).await),
+            None if entry.is_none() && name.hub().is_none() => {
+                Some(PullPlan::resolve(&self.store, &hub, &self.catalogue, &name).await)
+            }
+            None => None,
+        };
+        let plan = plan.transpose().map_err(to_models_error)?;
+        let total = plan.as_ref().map(PullPlan::bytes).or(entry.map(|it| it.bytes())).unwrap_or(0);
+        let begun = self.work.pulls().begin(&name, total, clock::shown_ms())?;
         let info = match begun {
             Begun::Same(info) => return Ok(info),
             Begun::New(info) => info,
@@ -100,11 +115,11 @@ impl ModelsActor {
         info!(model = %name, pull = info.id, "a model is pulled");
         self.work.meter.began();
         self.work.publish(&info);
-        let (work, store, entry) = (Arc::clone(&self.work), self.store.clone(), entry.clone());
         let id = info.id.clone();
         // The task may end before its handle is kept, and forgets it then; so the lock comes first.
         let mut tasks = self.work.tasks();
-        let task = tokio::spawn(work.carry_out(id.clone(), store, hub, entry));
+        let task =
+            tokio::spawn(Arc::clone(&self.work).carry_out(self.clone(), hub, info.clone(), plan));
         tasks.insert(id, task.abort_handle());
         Ok(info)
     }
@@ -186,11 +201,12 @@ impl PullTasks {
 
     async fn carry_out(
         self: Arc<Self>,
-        id: String,
-        store: ModelStore,
+        actor: ModelsActor,
         hub: Hub,
-        entry: CatalogueEntry,
+        info: PullInfo,
+        plan: Option<PullPlan>,
     ) {
+        let PullInfo { id, name, total, .. } = info;
         // However the task ends, its pull does.
         let ending = Ending { work: Arc::clone(&self), id: id.clone() };
         let Ok(_place) = self.places.acquire().await else { return };
@@ -202,15 +218,21 @@ impl PullTasks {
             }
         };
         // It waits no more, also while what is here already is looked at.
-        report(PullProgress::of(PullStage::Checking, 0, entry.first().download().0));
-        let now_ms = clock::shown_ms();
-        match pull(&store, &hub, &entry, now_ms, Arc::new(report)).await {
+        report(PullProgress::of(PullStage::Checking, 0, total));
+        let pulled = async {
+            let plan = match plan {
+                Some(plan) => plan,
+                None => PullPlan::resolve(&actor.store, &hub, &actor.catalogue, &name).await?,
+            };
+            pull(&actor.store, &hub, &plan, clock::shown_ms(), Arc::new(report)).await
+        };
+        match pulled.await {
             Ok(installed) => {
                 info!(model = installed.name, sha256 = installed.sha256, "a model is installed");
                 self.end(&id, PullState::Done, None);
             }
             Err(error) => {
-                warn!(model = %entry.name, %error, "a model was not pulled");
+                warn!(model = %name, %error, "a model was not pulled");
                 self.end(&id, PullState::Failed, Some(error.to_string()));
             }
         }
@@ -235,7 +257,7 @@ impl Drop for Ending {
 fn to_models_error(error: ModelStoreError) -> ModelsError {
     let text = error.to_string();
     match error {
-        ModelStoreError::Unknown { .. } => ModelsError::Unknown(text),
+        ModelStoreError::Unknown { .. } | ModelStoreError::Member(_) => ModelsError::Unknown(text),
         ModelStoreError::InUse(_)
         | ModelStoreError::Coming(_)
         | ModelStoreError::Index(IndexError::Taken { .. } | IndexError::Full) => {
@@ -286,7 +308,9 @@ impl Actor for ModelsActor {
             ModelsMsg::List { reply } => {
                 context.spawn(answer(reply, deadline, move |_| this.list()))
             }
-            ModelsMsg::Pull { name, reply } => reply.send(self.begin(&name)),
+            ModelsMsg::Pull { name, from, reply } => {
+                context.spawn(async move { reply.send(this.begin(name, from).await) });
+            }
             ModelsMsg::Find { id, reply } => reply.send(self.find(&id)),
             ModelsMsg::Cancel { id, reply } => reply.send(self.cancel(&id)),
             ModelsMsg::Verify { name, reply } => {

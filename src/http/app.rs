@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
-use bizra_domain::embedding::Embed;
+use bizra_domain::embedding::EmbedderId;
 use bizra_domain::rate::ClientAddr;
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
@@ -39,8 +39,6 @@ struct AppInner {
     limiter: Limiter,
     /// The places of requests that are served at once.
     places: Arc<Semaphore>,
-    /// The places of requests whose texts are embedded at once.
-    embedding: Arc<Semaphore>,
     document: ApiDocument,
     health_cache: HealthCache,
     metrics_text: LastScrape,
@@ -67,8 +65,8 @@ pub struct AppParts {
     pub data_dir: PathBuf,
     /// Whether faults other than a plain error may be asked for. Default: no.
     pub may_inject_faults: bool,
-    /// Gives texts their vectors.
-    pub embedder: Arc<dyn Embed>,
+    /// Identity of the embedder of pattern memory.
+    pub embedder: EmbedderId,
 }
 
 impl App {
@@ -76,14 +74,10 @@ impl App {
     pub fn new(parameters: AppParts) -> Self {
         let limiter = Limiter::new(&parameters.limits.rates);
         let places = Arc::new(Semaphore::new(parameters.limits.requests_max));
-        // Embedding is computing: more at once would only take turns.
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let embedding = Arc::new(Semaphore::new(cores));
         Self(Arc::new(AppInner {
             parameters,
             limiter,
             places,
-            embedding,
             document: ApiDocument::default(),
             health_cache: HealthCache::default(),
             metrics_text: LastScrape::default(),
@@ -147,12 +141,6 @@ impl App {
     /// Counts how often clients call.
     pub(super) fn limiter(&self) -> &Limiter {
         &self.0.limiter
-    }
-
-    /// A place for embedding, until it is dropped. Waits for one.
-    pub(super) async fn embedding_place(&self) -> Option<OwnedSemaphorePermit> {
-        // It is never closed.
-        Arc::clone(&self.0.embedding).acquire_owned().await.ok()
     }
 
     /// A place for one more request, until it is dropped. Asking whether the node lives needs none,

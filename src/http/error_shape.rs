@@ -36,7 +36,7 @@ impl ErrorShape {
         };
         match path {
             _ if is_below("/v1/messages") => Self::Anthropic,
-            _ if is_below("/v1") => Self::OpenAi,
+            _ if ["/v1", "/v2/rerank", "/infill"].into_iter().any(is_below) => Self::OpenAi,
             _ if is_below("/api") && !is_below("/api/v1") => Self::Ollama,
             _ => Self::Own,
         }

@@ -6,6 +6,8 @@ use std::fmt::Display;
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bizra_domain::inference::request::{RawRequest, SEED_MAX};
+use bizra_domain::inference::task::Task;
+use bizra_domain::inference::{InferenceError, LoadOptions};
 use bizra_domain::rate::ClientAddr;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
@@ -14,7 +16,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 
 use crate::http::app::{App, ClientTimeout, RequestClient, RequestDeadline};
-use crate::http::error::ApiError;
+use crate::http::error::{ApiError, invalid_at};
 use crate::http::openai::models::AUTO;
 use crate::http::preferences::{self, Applied};
 use crate::http::request_id::{RequestId, random_bytes};
@@ -126,6 +128,57 @@ impl FromRequestParts<App> for Generation {
 }
 
 impl Generation {
+    /// Computes a task. `place` is the field of the request that has its inputs.
+    ///
+    /// # Errors
+    /// When no model can serve it, an input is too long, or the caller's limits do not allow it.
+    pub(super) async fn compute(
+        &self,
+        task: &Task,
+        model: Option<String>,
+        load: LoadOptions,
+        place: &str,
+    ) -> Result<Box<Answer>, ApiError> {
+        // Earlier versions named the model of `[embedding]` with its digest.
+        let label = |name: String| {
+            name.split('@')
+                .next()
+                .filter(|_| name == self.app.embedder.name)
+                .map_or_else(|| name.clone(), str::to_owned)
+        };
+        let raw = RawRequest {
+            model: model.filter(|name| name != AUTO).map(label),
+            load,
+            ..task.to_request()
+        };
+        let computed = async {
+            let request = Box::new(raw.validate(&self.app.limits.prompts)?);
+            let (deadline, id) =
+                (self.timeout.limit(self.deadline, false), self.id.as_str().to_owned());
+            let answer = self
+                .app
+                .handles
+                .inference
+                .generate(deadline, id, self.client, request, None, None)
+                .await?;
+            answer.map_err(|error| match error {
+                InferenceError::TooLong { tokens, context } => {
+                    let error = format!(
+                        "an input has {tokens} tokens, and the model's context holds {context}; \
+                         split it, or set truncate to true"
+                    );
+                    invalid_at("PROMPT_TOO_LONG", place, error)
+                }
+                error => error.into(),
+            })
+        };
+        computed.await.map_err(|error: ApiError| match (error.details(), error.code()) {
+            (Some("$.prompt"), _) => error.with_details(format!("$.{place}")),
+            (None, "UNKNOWN_MODEL") => error.with_details("$.model"),
+            _ => error,
+        })
+    }
+
     /// Has the request answered, as a whole or as a stream.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
 use bizra_domain::inference::{Attempt, InferenceRequest, ModelInfo, Tier};
 use bizra_proof::envelope::EnvelopeId;
@@ -298,6 +299,8 @@ pub(super) struct SeenModels {
     "calls_tools": false,
     "reads_images": false,
     "decides": false,
+    "capabilities": ["completion"],
+    "expires": null,
     "last_seen": 1_767_225_600_123_u64,
     "note": "a demo: it knows nothing",
 })))]
@@ -328,6 +331,11 @@ pub(super) struct SeenModel {
     reads_images: bool,
     /// Whether it is a decision model, which `/v1/systemone` takes, as far as its backend tells.
     decides: bool,
+    /// Any of `completion`, `tools`, `vision`, `insert`, `embedding`, `rerank` and `decision`.
+    capabilities: Vec<&'static str>,
+    /// Time at which it is unloaded unless it is used again; `null` if it is not loaded, or stays.
+    #[schema(required, value_type = Option<EpochMs>)]
+    expires: Option<u64>,
     /// When it was last seen.
     #[schema(value_type = EpochMs)]
     last_seen: u64,
@@ -339,6 +347,8 @@ pub(super) struct SeenModel {
 impl From<ModelInfo> for SeenModel {
     fn from(model: ModelInfo) -> Self {
         Self {
+            capabilities: model.capabilities(),
+            expires: model.footprint.expires_ms,
             name: model.name,
             tier: model.tier.as_str(),
             backend: model.backend,
@@ -349,7 +359,7 @@ impl From<ModelInfo> for SeenModel {
             loaded: model.is_loaded,
             calls_tools: model.calls_tools,
             reads_images: model.reads_images,
-            decides: model.decides,
+            decides: model.forms.contains(&Form::Decision),
             last_seen: model.last_seen_ms,
             note: model.note,
         }

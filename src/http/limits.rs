@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bizra_config::{Config, WsConfig};
-use bizra_domain::embedding::ngram;
 use bizra_domain::inference::request;
 
 use crate::http::proxies::TrustedProxies;
@@ -41,7 +40,7 @@ pub struct HttpLimits {
     /// From a request's head to its answer; then 504. Also the longest a body may take to arrive,
     /// on every route; then 408. Default 30 s.
     pub request_timeout: Duration,
-    /// The same for what uses a model and generates nothing: texts are embedded. Default 120 s.
+    /// The same for what uses a model and generates nothing, such as counting tokens. Default 120 s.
     pub act_timeout: Duration,
     /// From the arrival of a prompt to the end of its answer. The text so far is the answer then;
     /// without any, 504. Default a day: an answer may take as long as tokens come and the caller waits.
@@ -53,9 +52,6 @@ pub struct HttpLimits {
     pub prompts: request::RequestLimits,
     /// What a WebSocket may hold.
     pub sockets: SocketLimits,
-    /// Numbers in the vectors that the node gives, and the only number that may be asked for; otherwise
-    /// 400. Default 384: those of the embedder built in.
-    pub dimensions: usize,
     /// The proxies whose word on who called is taken; the connections that they make are not counted. Default
     /// none.
     pub proxies: TrustedProxies,
@@ -197,7 +193,6 @@ impl Default for HttpLimits {
             stop_grace: Duration::from_secs(14),
             prompts: request::RequestLimits::default(),
             sockets: SocketLimits::default(),
-            dimensions: ngram::DIMENSION,
             proxies: TrustedProxies::default(),
         }
     }

@@ -40,14 +40,16 @@ pub(super) async fn list(
 
 /// The model to bring.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = ModelPullRequest, examples(json!({ "name": "qwen2.5-0.5b-instruct" })))]
+#[schema(as = ModelPullRequest, examples(json!({ "name": "smollm2-135m-instruct" })))]
 pub(super) struct PullRequest {
-    /// Its name in the catalogue.
+    /// `hf.co/OWNER/REPO[:QUANT]`, or a name in the list of models.
     #[schema(value_type = ModelName)]
     name: String,
+    /// Name or node id of a member to copy it from, instead of asking the hub.
+    from: Option<String>,
 }
 
-/// Brings a model of the catalogue to this machine.
+/// Pulls a model to this machine.
 ///
 /// Answers when it has begun, or is going on already. The pull's own path and the topic `models` of
 /// the WebSocket tell how it goes on. What an earlier pull left is gone on with.
@@ -57,7 +59,7 @@ pub(super) struct PullRequest {
     request_body = PullRequest,
     responses(
         (status = 200, body = PullInfo),
-        (status = 404, description = "The catalogue has no such model."),
+        (status = 404, description = "There is no such name, or the member does not provide the model."),
     ),
 )]
 pub(super) async fn pull(
@@ -66,7 +68,7 @@ pub(super) async fn pull(
     Body(request): Body<PullRequest>,
 ) -> Result<Json<PullInfo>, ApiError> {
     let name = read_name(&request.name)?;
-    Ok(Json(app.handles.models.pull(deadline, name).await??))
+    Ok(Json(app.handles.models.pull(deadline, name, request.from).await??))
 }
 
 /// Shows how a pull stands.
@@ -113,7 +115,7 @@ pub(super) async fn cancel(
 
 /// What to look at.
 #[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(as = ModelVerifyRequest, examples(json!({ "name": "qwen2.5-0.5b-instruct" })))]
+#[schema(as = ModelVerifyRequest, examples(json!({ "name": "smollm2-135m-instruct" })))]
 pub(super) struct ModelVerifyRequest {
     /// Only this one; every installed model unless it is given.
     #[serde(default)]
@@ -126,7 +128,7 @@ pub(super) struct ModelVerifyRequest {
 #[schema(as = ModelsFound, examples(json!({
     "ok": true,
     "models": [{
-        "name": "qwen2.5-0.5b-instruct",
+        "name": "smollm2-135m-instruct",
         "sha256": "74a4da8c9fdbcd15bd1f6d01d621410d31c6fc00986f5eb687824e7b93d7a9db",
         "condition": "ok",
     }],
@@ -165,7 +167,7 @@ pub(super) async fn verify(
 /// The model to remove.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = ModelRemoveRequest,
-    examples(json!({ "name": "qwen2.5-0.5b-instruct", "force": false })))]
+    examples(json!({ "name": "smollm2-135m-instruct", "force": false })))]
 pub(super) struct RemoveRequest {
     /// Its name.
     #[schema(value_type = ModelName)]
@@ -178,7 +180,7 @@ pub(super) struct RemoveRequest {
 /// It is gone.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = ModelRemoved, examples(json!({
-    "name": "qwen2.5-0.5b-instruct",
+    "name": "smollm2-135m-instruct",
     "removed": true,
     "bytes_freed": 491_400_032,
 })))]

@@ -1,7 +1,7 @@
 //! Ollama's interface below `/api`, so that programs made for an Ollama run on a node: they take
 //! `OLLAMA_HOST` for its address.
 //!
-//! Sizes of models are not known here and said to be 0; their digests are made of their names.
+//! The digests of models are made of their names.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -10,12 +10,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
-use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::conversation::{ChatTurn, Form};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::{RawRequest, logprobs};
 use bizra_domain::inference::route::find_model;
 use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_domain::inference::{KeepAlive, LoadOptions, ModelInfo};
 use bizra_domain::model_store::PullStage;
 use bizra_domain::model_store::pulls::{PullInfo, PullState};
 use bizra_os::clock;
@@ -37,7 +37,7 @@ use crate::http::error::{ApiError, invalid_at, invalid_field};
 use crate::http::error_shape::ErrorShape;
 use crate::http::generation::{Asked, Finished, Generation, ResponseEncoder};
 use crate::http::models::read_name;
-use crate::http::openai::embeddings::{check_dimensions, check_name, embed, texts};
+use crate::http::openai::embeddings::{EmbeddingOptions, TaskDetails, texts};
 use crate::http::openai::logprobs::{ChatLogprobs, listed as listed_logprobs};
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionParts;
@@ -56,9 +56,13 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             [routes!(version), routes!(tags), routes!(ps), routes!(show)],
         )
         .for_keys(),
-        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embed_texts)]).for_keys(),
-        group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(chat), routes!(generate)])
-            .for_keys(),
+        group(
+            Class::Act,
+            RateLimit::Act,
+            TimeLimit::Generate,
+            [routes!(chat), routes!(generate), routes!(embed_texts), routes!(embed_text)],
+        )
+        .for_keys(),
         group(Class::Privileged, RateLimit::Privileged, TimeLimit::Generate, [routes!(pull)]),
     ]
 }
@@ -72,8 +76,8 @@ const VERSION: &str = "0.35.0";
 pub(in crate::http) struct AnswerOptions {
     /// A model's name. With `auto` the node chooses.
     model: Option<String>,
-    /// `temperature`, `num_predict`, `seed`, `stop` and the like. Those that say how a model is run are the
-    /// node's to choose.
+    /// `temperature`, `num_predict`, `seed`, `stop` and the like. Of those that say how a model is run,
+    /// `num_ctx` reaches an Ollama backend; the others are the node's to choose.
     #[schema(value_type = Option<AnyJson>)]
     options: Option<Map<String, Value>>,
     /// `json`, or a JSON schema.
@@ -86,6 +90,10 @@ pub(in crate::http) struct AnswerOptions {
     think: Value,
     /// Whether to send the answer as it comes, one JSON object a line; yes unless told otherwise.
     stream: Option<bool>,
+    /// Time for which the model stays loaded: seconds, or a duration such as `10m`. 0 unloads it; negative is forever.
+    #[serde(default)]
+    #[schema(value_type = Option<AnyJson>)]
+    keep_alive: Value,
     /// Whether to tell how likely its tokens were, in the last line.
     #[serde(flatten)]
     logprobs: ChatLogprobs,
@@ -171,7 +179,7 @@ pub(in crate::http) struct GenerateRequest {
     raw: Option<bool>,
     /// Pictures that go with it, in base64.
     images: Option<Vec<String>>,
-    /// None: this node fills no gaps.
+    /// The text after the answer, for a model that fills in the middle.
     suffix: Option<String>,
     /// How.
     #[serde(flatten)]
@@ -233,7 +241,7 @@ pub(super) async fn chat(
     }
     if turns.is_empty() {
         // So its clients ask for a model to be loaded.
-        return request.options.loaded(false);
+        return request.options.loaded(&generation, false).await;
     }
     let raw = RawRequest::conversation(turns).map_err(|error| placed(error.into(), false))?;
     let tools = request.tools.into_iter().flatten().map(|tool| Tool::from(tool.function));
@@ -259,19 +267,23 @@ pub(super) async fn generate(
     Body(body): Body<Value>,
 ) -> Result<Response, ApiError> {
     let request: GenerateRequest = read(body)?;
-    if request.suffix.is_some_and(|suffix| !suffix.is_empty()) {
-        let error = "this node fills no gaps: it answers a prompt, or continues it if raw is true";
-        return Err(invalid_at("UNSUPPORTED_PARAMETER", "suffix", error));
-    }
-    let prompt = request.prompt.unwrap_or_default();
-    if prompt.is_empty() && request.system.is_none() {
-        return request.options.loaded(true);
+    let suffix = request.suffix.filter(|suffix| !suffix.is_empty());
+    // Ollama's own client sends every field, also empty ones.
+    let (prompt, system) =
+        (request.prompt.unwrap_or_default(), request.system.filter(|it| !it.is_empty()));
+    if prompt.is_empty() && system.is_none() && suffix.is_none() {
+        return request.options.loaded(&generation, true).await;
     }
     let raw = RawRequest {
         prompt,
         images: read_images(request.images, "")?,
-        system: request.system,
-        form: if request.raw == Some(true) { Form::Completion } else { Form::Chat },
+        system,
+        form: match request.raw {
+            _ if suffix.is_some() => Form::Infill,
+            Some(true) => Form::Completion,
+            _ => Form::Chat,
+        },
+        suffix,
         ..RawRequest::default()
     };
     request.options.answer(generation, raw, true).await
@@ -279,7 +291,8 @@ pub(super) async fn generate(
 
 /// Reads a request, and refuses what would change the answer and is not served.
 fn read<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
-    let elsewhere = ["tools", "format", "options", "think", "logprobs", "top_logprobs", "images"];
+    let elsewhere =
+        ["tools", "format", "options", "think", "logprobs", "top_logprobs", "images", "suffix"];
     GenerationParameters::read(&body, &elsewhere)?;
     for name in ["grammar", "response_format"] {
         if !body[name].is_null() {
@@ -345,13 +358,15 @@ impl OllamaMessage {
 }
 
 impl AnswerOptions {
-    /// The answer to whoever wants a model in memory: the node loads it with the first question.
-    fn loaded(self, is_single: bool) -> Result<Response, ApiError> {
+    /// Loads or unloads the model, which is what a request without a prompt asks for.
+    async fn loaded(self, generation: &Generation, is_single: bool) -> Result<Response, ApiError> {
         let raw = self.logprobs.fill(RawRequest::default())?;
         logprobs(raw.top_logprobs, false)?;
-        let model = self.model.unwrap_or_else(|| AUTO.to_owned());
+        let keep_alive = read_keep_alive(&self.keep_alive)?;
+        let model = preload(generation, self.model, keep_alive).await?;
+        let reason = if keep_alive == Some(KeepAlive::For(0)) { "unload" } else { "load" };
         let mut line = OllamaEncoder { is_single, model }.line(String::new(), Vec::new());
-        (line["done"], line["done_reason"]) = (true.into(), "load".into());
+        (line["done"], line["done_reason"]) = (true.into(), reason.into());
         Ok(Json(line).into_response())
     }
 
@@ -362,6 +377,12 @@ impl AnswerOptions {
         is_single: bool,
     ) -> Result<Response, ApiError> {
         let mut options = self.options.unwrap_or_default();
+        let context_tokens =
+            options.get("num_ctx").and_then(|tokens| usize::try_from(tokens.as_u64()?).ok());
+        let raw = RawRequest {
+            load: LoadOptions { keep_alive: read_keep_alive(&self.keep_alive)?, context_tokens },
+            ..raw
+        };
         if let Some(tokens) = options.remove("num_predict") {
             options.insert("max_tokens".to_owned(), tokens);
         }
@@ -387,6 +408,35 @@ impl AnswerOptions {
     }
 }
 
+/// Reads a number of seconds, or a duration as Go writes it.
+fn read_keep_alive(value: &Value) -> Result<Option<KeepAlive>, ApiError> {
+    let of_text = |text: &str| {
+        text.parse().ok().or_else(|| Some(text.parse::<jiff::SignedDuration>().ok()?.as_secs_f64()))
+    };
+    match value.as_f64().or_else(|| value.as_str().and_then(of_text)) {
+        Some(seconds) if seconds.is_finite() => Ok(Some(KeepAlive::of_seconds(seconds))),
+        _ if value.is_null() => Ok(None),
+        _ => Err(invalid_field(
+            "keep_alive",
+            "keep_alive is a number of seconds, or a duration such as 10m",
+        )),
+    }
+}
+
+/// Loads or unloads a model, and returns its listed name.
+async fn preload(
+    generation: &Generation,
+    model: Option<String>,
+    keep_alive: Option<KeepAlive>,
+) -> Result<String, ApiError> {
+    let Generation { app, deadline, client, .. } = generation;
+    Ok(app
+        .handles
+        .inference
+        .keep_alive(*deadline, *client, model.filter(|name| name != AUTO), keep_alive)
+        .await??)
+}
+
 /// The same with its place by the names of this interface.
 fn placed(error: ApiError, is_single: bool) -> ApiError {
     let Some(field) = error.details().and_then(|place| place.strip_prefix("$.")) else {
@@ -397,7 +447,7 @@ fn placed(error: ApiError, is_single: bool) -> ApiError {
         "response_format" => "format".to_owned(),
         "reasoning_effort" => "think".to_owned(),
         "max_tokens" => "options.num_predict".to_owned(),
-        "prompt" | "history" | "images" | "system" | "tools" | "model" | "logprobs"
+        "prompt" | "history" | "images" | "system" | "suffix" | "tools" | "model" | "logprobs"
         | "top_logprobs" => return error,
         // The rest is said among them.
         option => format!("options.{option}"),
@@ -555,17 +605,19 @@ pub(super) async fn tags(
 /// Lists the models that are in memory for Ollama's clients.
 #[utoipa::path(get, path = "/api/ps", responses((status = 200, body = OllamaModels)))]
 pub(super) async fn ps(
+    RequestClient(client): RequestClient,
     State(app): State<App>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OllamaModels>, ApiError> {
     let models = app.handles.inference.models(deadline).await?;
-    let loaded = models.iter().filter(|model| model.is_loaded);
-    Ok(Json(OllamaModels { models: loaded.map(listed).collect() }))
+    let loaded =
+        models.iter().filter(|model| model.is_loaded && app.handles.accounts.allows(client, model));
+    Ok(Json(OllamaModels { models: loaded.map(running).collect() }))
 }
 
 /// The choice of a model as a model, which has what the first one has.
 fn auto(models: &[ModelInfo]) -> Option<ModelInfo> {
-    Some(ModelInfo { name: AUTO.to_owned(), ..models.first()?.clone() })
+    Some(ModelInfo { name: AUTO.to_owned(), ..models.iter().find(|it| !it.is_encoder())?.clone() })
 }
 
 fn listed(model: &ModelInfo) -> Value {
@@ -573,12 +625,24 @@ fn listed(model: &ModelInfo) -> Value {
         "name": model.name,
         "model": model.name,
         "modified_at": timestamp_text(i64::try_from(model.last_seen_ms).unwrap_or(i64::MAX)),
-        "size": 0,
+        "size": model.footprint.file_bytes,
         // Its own program shows the first digits of it.
         "digest": domain_separated_digest(model.name.as_bytes()).to_hex(),
         "details": details(model),
         "context_length": model.context_length,
     })
+}
+
+fn running(model: &ModelInfo) -> Value {
+    // Ollama's program prints "Forever" for more than twenty years.
+    const FOREVER_MS: i64 = 100 * 365 * 86_400_000;
+    let expires_ms = model.footprint.expires_ms.and_then(|ms| i64::try_from(ms).ok());
+    let mut entry = listed(model);
+    entry["size"] = model.footprint.bytes.into();
+    entry["size_vram"] = model.footprint.gpu_bytes.into();
+    entry["expires_at"] =
+        json!(timestamp_text(expires_ms.unwrap_or_else(|| clock::now_ms() + FOREVER_MS)));
+    entry
 }
 
 fn details(model: &ModelInfo) -> Value {
@@ -618,7 +682,7 @@ pub(in crate::http) struct ShownModel {
     /// Its parameters and context.
     #[schema(value_type = AnyJson)]
     model_info: Value,
-    /// `completion`, `tools` if it calls them, and `vision` if it can be shown pictures.
+    /// Any of `completion`, `tools`, `vision`, `insert`, `embedding`, `rerank` and `decision`.
     capabilities: Vec<&'static str>,
 }
 
@@ -641,9 +705,6 @@ pub(super) async fn show(
         let error = "there is no such model; GET /api/tags lists what there is";
         ApiError::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", error)
     })?;
-    let tools = model.calls_tools.then_some("tools");
-    let vision = model.reads_images.then_some("vision");
-    let decision = model.decides.then_some("decision");
     Ok(Json(ShownModel {
         details: details(model),
         model_info: json!({
@@ -651,20 +712,15 @@ pub(super) async fn show(
             "general.parameter_count": model.parameters,
             "bizra.context_length": model.context_length,
         }),
-        capabilities: ["completion"]
-            .into_iter()
-            .chain(tools)
-            .chain(vision)
-            .chain(decision)
-            .collect(),
+        capabilities: model.capabilities(),
     }))
 }
 
 /// A model to bring.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = OllamaPullRequest, examples(json!({ "model": "qwen2.5-0.5b-instruct" })))]
+#[schema(as = OllamaPullRequest, examples(json!({ "model": "smollm2-135m-instruct" })))]
 pub(in crate::http) struct PullRequest {
-    /// Its name in the node's catalogue.
+    /// `hf.co/OWNER/REPO[:QUANT]`, or a name in `bizra models list`.
     model: Option<String>,
     /// The same by the key of older clients.
     name: Option<String>,
@@ -690,16 +746,16 @@ pub(in crate::http) struct OllamaPull {
 /// Between two looks at a pull.
 const PULL_LOOK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Brings a model of the catalogue to this machine, for Ollama's clients.
+/// Pulls a model to this machine, for Ollama's clients.
 ///
-/// It goes on when the caller leaves. Ollama's clients send the token that this needs from `OLLAMA_API_KEY`.
+/// It goes on when the caller leaves. It needs the node's token, which Ollama's Python client sends from `OLLAMA_API_KEY`.
 #[utoipa::path(
     post,
     path = "/api/pull",
     request_body = PullRequest,
     responses(
         (status = 200, content((OllamaPull = "application/json"), ("application/x-ndjson"))),
-        (status = 404, description = "The catalogue has no such model."),
+        (status = 404, description = "There is no such name."),
         (status = 409, description = "It could not be brought, and why; a stream says so in its last line."),
     ),
 )]
@@ -710,8 +766,8 @@ pub(super) async fn pull(
 ) -> Result<Response, ApiError> {
     let named = [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
     let named = named.unwrap_or_default();
-    let name = read_name(named.strip_suffix(":latest").unwrap_or(&named))?;
-    let begun = app.handles.models.pull(deadline, name).await??;
+    let name = read_name(&named)?;
+    let begun = app.handles.models.pull(deadline, name, None).await??;
     let id = begun.id.clone();
     // The state that was told last, and whether there is more to tell.
     let news = futures_util::stream::unfold((Some(begun), None), move |(next, told)| {
@@ -760,6 +816,9 @@ fn pull_line(info: &PullInfo) -> Value {
         (PullState::Running, Some(PullStage::Checking | PullStage::Verifying)) => {
             json!({ "status": "verifying sha256 digest" })
         }
+        (PullState::Running, Some(PullStage::Converting)) => {
+            json!({ "status": "converting model" })
+        }
         (PullState::Running | PullState::Queued, _) => json!({ "status": "pulling manifest" }),
     }
 }
@@ -768,47 +827,111 @@ fn pull_line(info: &PullInfo) -> Value {
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OllamaEmbedRequest, examples(json!({ "input": "ask before you act" })))]
 pub(in crate::http) struct EmbedRequest {
-    /// One text, or several.
-    #[schema(value_type = AnyJson)]
+    /// One text or several; `/api/embeddings` calls it `prompt`. Without any, the model is only loaded or unloaded.
+    #[serde(default, alias = "prompt")]
+    #[schema(value_type = Option<AnyJson>)]
     input: Value,
-    /// The node's embedder; `auto`, or none, is the same one.
-    model: Option<String>,
-    /// Numbers in each vector: as many as the embedder gives.
-    dimensions: Option<i64>,
+    /// Time for which the model stays loaded, as in `/api/chat`.
+    #[serde(default)]
+    #[schema(value_type = Option<AnyJson>)]
+    keep_alive: Value,
+    /// Model and shape.
+    #[serde(flatten)]
+    options: EmbeddingOptions,
 }
 
-/// The vectors of the texts, in their order.
-#[derive(Debug, Serialize, ToSchema)]
+/// One embedding for each input, in order.
+#[derive(Debug, Default, Serialize, ToSchema)]
 #[schema(as = OllamaEmbeddings)]
 pub(in crate::http) struct OllamaEmbeddings {
-    /// The embedder.
+    /// The model that computed them.
     model: String,
-    /// One of each text, of length 1.
+    /// L2-normalized vectors.
     embeddings: Vec<Vec<f32>>,
-    /// A guess of the tokens of all texts.
+    /// Tokens that the model read.
     prompt_eval_count: usize,
+    /// Details and proof; `null` if there was no input.
+    #[schema(required)]
+    bizra: Option<TaskDetails>,
 }
 
-/// Gives texts their vectors, for Ollama's clients.
+/// The embedding of one text.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = OllamaEmbedding)]
+pub(in crate::http) struct OllamaEmbedding {
+    /// The L2-normalized vector; empty if there was no prompt.
+    embedding: Vec<f32>,
+}
+
+impl EmbedRequest {
+    async fn embed(
+        self,
+        generation: &Generation,
+        place: &str,
+    ) -> Result<OllamaEmbeddings, ApiError> {
+        let keep_alive = read_keep_alive(&self.keep_alive)?;
+        let is_empty = self.input.is_null() || self.input == "" || self.input == json!([]);
+        if is_empty && self.options.model.as_ref().is_some_and(|name| name != AUTO) {
+            let model = preload(generation, self.options.model, keep_alive).await?;
+            return Ok(OllamaEmbeddings { model, ..OllamaEmbeddings::default() });
+        }
+        let answer = self
+            .options
+            .embed(
+                generation,
+                texts(self.input, place)?,
+                place,
+                LoadOptions { keep_alive, context_tokens: None },
+            )
+            .await?;
+        let (bizra, generated) = (Some((&*answer).into()), answer.generated);
+        let embeddings = generated.vectors.into_iter().map(|vector| vector.0).collect();
+        Ok(OllamaEmbeddings {
+            model: generated.model,
+            embeddings,
+            prompt_eval_count: generated.prompt_tokens,
+            bizra,
+        })
+    }
+}
+
+/// Computes embeddings for Ollama's clients.
 #[utoipa::path(
     post,
     path = "/api/embed",
     request_body = EmbedRequest,
     responses(
         (status = 200, body = OllamaEmbeddings),
-        (status = 404, description = "The embedder of this node has another name."),
+        (status = 404, description = "There is no such model."),
+        (status = 507, description = "There is too little room on the disk."),
     ),
 )]
 pub(super) async fn embed_texts(
-    State(app): State<App>,
-    RequestDeadline(deadline): RequestDeadline,
-    RequestClient(client): RequestClient,
+    generation: Generation,
     Body(request): Body<EmbedRequest>,
 ) -> Result<Json<OllamaEmbeddings>, ApiError> {
-    let id = app.embedder.id();
-    check_name(request.model.as_deref(), id)?;
-    check_dimensions(request.dimensions, id)?;
-    let (embeddings, prompt_eval_count) =
-        embed(&app, client, deadline, texts(request.input)?).await?;
-    Ok(Json(OllamaEmbeddings { model: id.name.clone(), embeddings, prompt_eval_count }))
+    request.embed(&generation, "input").await.map(Json)
+}
+
+/// Computes one embedding, for Ollama's older clients.
+#[utoipa::path(
+    post,
+    path = "/api/embeddings",
+    request_body = EmbedRequest,
+    responses(
+        (status = 200, body = OllamaEmbedding),
+        (status = 404, description = "There is no such model."),
+        (status = 507, description = "There is too little room on the disk."),
+    ),
+)]
+pub(super) async fn embed_text(
+    generation: Generation,
+    Body(request): Body<EmbedRequest>,
+) -> Result<Json<OllamaEmbedding>, ApiError> {
+    if request.input.is_array() {
+        return Err(invalid_field("prompt", "prompt is one string; send several to /api/embed"));
+    }
+    let embedding =
+        request.embed(&generation, "prompt").await?.embeddings.pop().unwrap_or_default();
+    Ok(Json(OllamaEmbedding { embedding }))
 }

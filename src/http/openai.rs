@@ -42,12 +42,16 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             [routes!(models::list), routes!(models::find)],
         )
         .for_keys(),
-        group(Class::Act, RateLimit::Act, TimeLimit::Act, [routes!(embeddings::create)]).for_keys(),
         group(
             Class::Act,
             RateLimit::Act,
             TimeLimit::Generate,
-            [routes!(chat), routes!(completions), routes!(responses::create)],
+            [
+                routes!(chat),
+                routes!(completions),
+                routes!(responses::create),
+                routes!(embeddings::create),
+            ],
         )
         .for_keys(),
     ]
@@ -117,7 +121,7 @@ pub(super) async fn completions(
     Body(body): Body<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
     let body = Value::Object(body);
-    let how = GenerationParameters::read(&body, &["logprobs", "echo", "n"])?;
+    let how = GenerationParameters::read(&body, &["logprobs", "echo", "n", "suffix"])?;
     let parameters = OpenAiParameters::read(&body, Endpoint::Completion)?;
     let raw = how.fill(OpenAiText::read(&body)?.into_raw()?)?;
     let logprobs = TextLogprobs::read(body)?;

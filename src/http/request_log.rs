@@ -255,12 +255,12 @@ fn milliseconds(elapsed: Duration) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use axum::Router;
     use axum::middleware::from_fn_with_state;
     use axum::routing::get;
     use bizra_config::AuthMode;
+    use bizra_domain::embedding::Embed;
     use bizra_domain::embedding::ngram::NgramEmbedder;
     use http_body_util::BodyExt;
     use serde_json::Value;
@@ -308,7 +308,7 @@ mod tests {
             started: Instant::now(),
             data_dir: "/".into(),
             may_inject_faults: false,
-            embedder: Arc::new(NgramEmbedder::default()),
+            embedder: NgramEmbedder::default().id().clone(),
         })
     }
 

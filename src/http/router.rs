@@ -29,8 +29,8 @@ use crate::http::request_log::observe;
 use crate::http::server::PeerAddr;
 use crate::http::{
     actors, agents, anthropic, audit, backends, body, chain, constitution, decisions, docs,
-    envelope, federation, findings, gates, health, identity, inference, ledger, mcp, metrics,
-    models, ollama, openai, patterns, preferences, status, tlog, token, ui, ws,
+    envelope, federation, findings, gates, health, identity, inference, infill, ledger, mcp,
+    metrics, models, ollama, openai, patterns, preferences, rerank, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -111,6 +111,8 @@ static INTERFACE: LazyLock<Interface> = LazyLock::new(|| {
         openai::routes(),
         anthropic::routes(),
         decisions::routes(),
+        infill::routes(),
+        rerank::routes(),
         ollama::routes(),
         models::routes(),
         preferences::routes(),

@@ -1,7 +1,9 @@
 //! Requests to an inference backend, whatever runs behind it.
 
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
-use bizra_domain::inference::{AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo};
+use bizra_domain::inference::{
+    AnswerPiece, BackendError, Generated, InferenceRequest, KeepAlive, ModelInfo,
+};
 use tokio::sync::mpsc;
 
 use crate::messages::addr::Deadline;
@@ -25,6 +27,8 @@ requests! {
             model: String,
             model_digest: String,
         } -> Result<Option<AnswerFit>, BackendError>;
+        /// Loads a model and sets the time for which it stays when idle, or unloads it for a time of 0.
+        keep_alive => KeepAlive { model: String, keep_alive: Option<KeepAlive> } -> Result<(), BackendError>;
         /// The models that were seen; `None` if it should have some and has never listed them.
 models => Models {} -> Option<Vec<ModelInfo>>;
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bizra_domain::inference::{
-    AnswerPiece, Attempt, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
+    AnswerPiece, Attempt, Generated, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
 use bizra_domain::rate::ClientAddr;
 use bizra_gates::gate::Receipt;
@@ -111,6 +111,12 @@ requests! {
             progress: Option<mpsc::Sender<Progress>>,
             envelope_id: Option<EnvelopeId>,
         } -> Result<Box<Answer>, InferenceError>, once if progress.is_some();
+        /// Loads or unloads the named model, or the default one, on its backend, and returns its listed name.
+        keep_alive => KeepAlive {
+            client: ClientAddr,
+            model: Option<String>,
+            keep_alive: Option<KeepAlive>,
+        } -> Result<String, InferenceError>;
         /// Every model that was really seen, edge first.
         models => Models {} -> Vec<ModelInfo>;
         /// Whether a prompt that names no model would reach a working backend; if not, why.

@@ -11,8 +11,8 @@ requests! {
     ModelsMsg {
         /// Every model, the room on the disk and the latest pulls.
         list => List {} -> Result<StoreListing, ModelsError>;
-        /// Begins to fetch a model of the catalogue, unless that is going on, and does not wait for it.
-        pull => Pull { name: ModelName } -> Result<PullInfo, ModelsError>;
+        /// Begins to pull a model, unless that is going on, and does not wait for it. `from` names a member to copy it from.
+        pull => Pull { name: ModelName, from: Option<String> } -> Result<PullInfo, ModelsError>;
         /// How a pull does.
         find => Find { id: String } -> Result<PullInfo, ModelsError>;
         /// Ends a pull. What came is kept, and a later pull goes on from there.

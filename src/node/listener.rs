@@ -2,10 +2,9 @@
 //! token, the certificate, and the file that says where the node is.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use bizra_config::{AuthMode, Config};
-use bizra_domain::embedding::Embed;
+use bizra_domain::embedding::EmbedderId;
 use bizra_store::address_file::AddressFile;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -66,14 +65,13 @@ impl BoundListener {
         handles: &Handles,
         metrics: &Metrics,
         started: Instant,
-        embedder: Arc<dyn Embed>,
+        embedder: EmbedderId,
     ) -> (ChildSpec, RunningListener) {
         let Self { listener, second, address, tls, token, origins } = self;
         let data_dir = config.node.data_dir.clone();
         let address_file = AddressFile::of(&data_dir, address);
         let readiness = Readiness::default();
-        let dimensions = embedder.id().dimension;
-        let limits = HttpLimits { dimensions, ..HttpLimits::from_config(config) };
+        let limits = HttpLimits::from_config(config);
         let app = App::new(AppParts {
             handles: handles.clone(),
             metrics: metrics.clone(),

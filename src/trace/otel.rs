@@ -81,6 +81,9 @@ pub(super) fn attempt(backend: &str, request: &InferenceRequest) -> Span {
         Form::Completion => "text_completion",
         // The conventions know no such operation yet, and take a name of one's own.
         Form::Decision => "decision",
+        Form::Infill => "text_completion",
+        Form::Embedding => "embeddings",
+        Form::Rerank => "rerank",
     };
     span.set_attribute("gen_ai.operation.name", operation);
     span.set_attribute("gen_ai.provider.name", backend.to_owned());

@@ -5,6 +5,7 @@ use bizra_omega::node;
 use bizra_proof::digest::domain_separated_digest;
 use serde_json::{Value, json};
 
+use crate::support::tiny_bert;
 use crate::{live, python};
 
 /// Longer than any run; a hanging client must not hang the tests.
@@ -16,6 +17,7 @@ async fn the_official_openai_package_speaks_to_a_node() {
         return;
     };
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
+    tiny_bert::install(dirs[0].path(), "encoder");
     let open = live::start(dirs[0].path()).await;
     let mut config = live::config(dirs[1].path());
     config.auth.mode = AuthMode::Token;

@@ -105,6 +105,7 @@ fn every_key_can_be_set_by_the_environment() {
             }
             ("telemetry.endpoint", _) => "http://box:1".to_owned(),
             ("inference.edge.engine", _) => "built-in".to_owned(),
+            ("inference.edge.model_settings", _) => "[{name = \"a\", engine_args = []}]".to_owned(),
             ("inference.edge.speculation", _) => "ngram-mod".to_owned(),
             ("auth.mode", _) => "trust-loopback".to_owned(),
             ("log.format", _) => "json".to_owned(),

@@ -56,6 +56,8 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         tier: None,
         model: None,
         is_from_peer: false,
+        suffix: None,
+        load: Default::default(),
         cache_salt: None,
         is_streamed: false,
         backend: None,

@@ -69,6 +69,7 @@ async fn a_node_serves_the_model_that_it_is_given() {
     let Some(folder) = tokio::task::spawn_blocking(python::minilm).await.unwrap() else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
+    let name = &*ModelEmbedder::load(&folder).unwrap().id().name.clone();
     config.embedding.model = Some(folder);
     let node = node::start(config).await.unwrap();
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();
@@ -78,8 +79,7 @@ async fn a_node_serves_the_model_that_it_is_given() {
     let vector: Vec<f32> = serde_json::from_value(answer["data"][0]["embedding"].clone()).unwrap();
     let expected: Vec<f32> = serde_json::from_value(case["vector"].clone()).unwrap();
     assert!(cosine(&vector, &expected) > 0.9999);
-    let name = answer["model"].as_str().unwrap();
-    assert!(name.starts_with("model@"), "{name}");
+    assert_eq!(answer["model"], "model");
     for (model, status) in [(name, 200), ("model", 200), ("auto", 200), ("bizra-ngram", 404)] {
         let body = json!({ "input": "a", "model": model });
         assert_eq!(embeddings(node.address(), body).await.0, status, "{model}");

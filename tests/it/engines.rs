@@ -141,7 +141,7 @@ fn a_thousand_damaged_headers_are_a_thousand_answers() {
         ModelSource::Path(path)
     };
     let sources: Vec<_> = (0..1000).map(|number| damaged(number, &mut random)).collect();
-    let seen = LocalModels::new(sources, None).look();
+    let seen = LocalModels::new(sources, None).look(None);
     assert_eq!(seen.len(), 1000);
     let refused = seen.iter().filter(|model| model.peek.is_err()).count();
     assert!(refused > 100, "{refused}");

@@ -14,6 +14,7 @@ use tempfile::TempDir;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 
 use crate::live::{self, Client, Process, SECOND};
+use crate::support::tiny_bert;
 
 const DEMO: &str = "bizra-demo";
 const GENERATE: &str = "/api/v1/inference/generate";
@@ -107,6 +108,8 @@ impl Gateway {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_holds_at_every_door() {
     let gateway = gateway(AuthMode::Local).await;
+    tiny_bert::install(gateway.dir.path(), "encoder");
+    tiny_bert::install(gateway.dir.path(), "reranker");
     let (messages, options) =
         (json!([{ "role": "user", "content": "Once" }]), json!({ "num_predict": 4 }));
     let doors = [
@@ -120,6 +123,7 @@ async fn a_budget_holds_at_every_door() {
         ("/api/chat", json!({ "model": DEMO, "messages": messages, "options": options })),
         ("/api/generate", json!({ "model": DEMO, "prompt": "Once", "options": options })),
         ("/api/embed", json!({ "input": "Once upon a time" })),
+        ("/v1/rerank", json!({ "query": "a", "documents": ["b"] })),
     ];
     for (number, (path, body)) in doors.iter().enumerate() {
         let key = key(&gateway.owner, &number.to_string(), json!({ "tokens_per_day": 2 })).await;

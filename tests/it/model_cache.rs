@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bizra_backends::edge::catalogue::LocalModels;
-use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::models::{ModelStore, ModelStoreError};
-use bizra_config::Speculation;
+use bizra_config::{EdgeConfig, Engine};
 use bizra_domain::inference::request::RawRequest;
 use bizra_domain::inference::{AnswerPiece, BackendError, Generated, ModelInfo, request};
 use bizra_domain::model_store::ModelName;
@@ -14,7 +13,7 @@ use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_engine::demo::DEMO_NAME;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
-use bizra_omega::actors::backend::edge::{EdgeBackend, NAME, Setup};
+use bizra_omega::actors::backend::edge::{EdgeBackend, NAME};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::messages::supervisor::Fault;
@@ -63,10 +62,15 @@ async fn backend(
     memory_bytes: u64,
 ) -> (Root, Addr<BackendMsg>) {
     let settings = settings();
-    let (models, data_dir) = (models.to_vec(), Some(data_dir.to_owned()));
-    let (server, limits) = (None, GenerateLimits::default());
+    let config = EdgeConfig {
+        models: models.to_vec(),
+        engine: Engine::BuiltIn,
+        memory_bytes,
+        parallel: 2,
+        ..EdgeConfig::default()
+    };
     let backend =
-        EdgeBackend::with(Setup { models, data_dir, server, memory_bytes, parallel: 2, limits });
+        EdgeBackend::with(&config, Some(data_dir.to_owned()), None, GenerateLimits::default());
     let make = move || backend.clone();
     let (spec, addr) = ChildSpec::actor(NAME, permanent(), SECOND, 64, &settings.metrics, make);
     (support::root(&settings, vec![spec]).await, addr)
@@ -181,8 +185,17 @@ async fn what_an_import_takes_can_be_run_and_what_it_refuses_says_why() {
         let name = ModelName::parse(name).unwrap();
         store.import(&file, Some(name), &known, false, 1, &|_| {})
     };
-    let error = import("unknown", "tokenizer.ggml.pre", "tapir").unwrap_err();
-    assert!(error.to_string().contains("the pre-tokenizer tapir is not supported"), "{error}");
+    let foreign = import("foreign", "tokenizer.ggml.pre", "tapir").unwrap();
+    let listed = LocalModels::new(vec![ModelSource::Path(foreign.path)], None).look(None);
+    let error = listed[0].peek.clone().unwrap_err();
+    assert!(
+        error.contains("run bizra engine install")
+            && error.contains("the pre-tokenizer tapir is not supported"),
+        "{error}"
+    );
+    let error = import("broken", "llama.block_count", "two").unwrap_err();
+    assert!(error.to_string().contains("llama.block_count is not an integer"), "{error}");
+    store.remove(&ModelName::parse("foreign").unwrap(), &known, false).unwrap();
     // A caller's messages can make this one fail, and nothing makes the other chat.
     let refuses =
         "{% if messages[0].content == 'no' %}{{ raise_exception('not this') }}{% endif %}a";
@@ -297,33 +310,19 @@ async fn one_that_can_never_fit_is_refused_with_the_numbers() {
     }
 }
 
-/// How a program that cannot run is to be started.
-fn no_server(is_optional: bool) -> LlamaServerSettings {
-    let program = "/absent/llama-server".into();
-    LlamaServerSettings {
-        program,
-        context_tokens: 0,
-        projector: None,
-        parallel: 1,
-        threads: 0,
-        speculation: Speculation::None,
-        is_optional,
-    }
-}
-
 #[tokio::test]
 async fn the_built_in_engine_serves_where_llama_cpp_does_not_start() {
     let folder = Folder::new();
     let a = folder.put("a.gguf", "a");
     for is_optional in [true, false] {
-        let backend = EdgeBackend::with(Setup {
-            models: vec![a.clone()],
-            data_dir: None,
-            server: Some(no_server(is_optional)),
-            memory_bytes: u64::MAX,
-            parallel: 1,
-            limits: GenerateLimits::default(),
-        });
+        let engine = if is_optional { Engine::Auto } else { Engine::LlamaServer };
+        let config = EdgeConfig {
+            model: Some(a.clone()),
+            engine,
+            llama_server: Some("/absent/llama-server".into()),
+            ..EdgeConfig::default()
+        };
+        let backend = EdgeBackend::with(&config, None, None, GenerateLimits::default());
         let settings = settings();
         let make = move || backend.clone();
         let (spec, addr) = ChildSpec::actor(NAME, permanent(), SECOND, 64, &settings.metrics, make);
@@ -342,7 +341,7 @@ fn a_file_that_was_cut_off_is_no_model_for_any_engine() {
     for bytes in [whole.len() - 100, 200] {
         std::fs::write(folder.path("a.gguf"), &whole[..bytes]).unwrap();
         let named = vec![ModelSource::Path(folder.path("a.gguf"))];
-        let seen = LocalModels::new(named, None).with_server().look();
+        let seen = LocalModels::new(named, None).look(Some(&Default::default()));
         let reason = seen[0].peek.as_ref().unwrap_err();
         assert!(reason.contains("download it again"), "{reason}");
     }

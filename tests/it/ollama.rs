@@ -241,7 +241,8 @@ async fn models_are_what_the_server_reports_and_embedders_do_not_chat() {
     let (_root, addr) = start(&double).await;
     let seen = models(&addr).await;
     assert_eq!(seen.len(), 2);
-    assert!(!seen[0].is_available && seen[1].is_available);
+    assert_eq!(seen[0].capabilities(), ["embedding"]);
+    assert!(seen[1].is_available);
     assert_eq!(seen[1].parameters, Some(3_212_749_888));
     assert_eq!(seen[1].context_length, Some(8192));
     assert_eq!(seen[1].quantization.as_deref(), Some("Q4_K_M"));

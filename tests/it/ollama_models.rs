@@ -10,10 +10,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bizra_backends::ollama::OllamaServer;
-use bizra_backends::ollama::embed::TEXTS_MAX;
 use bizra_backends::ollama::pull::OllamaProgress;
 use bizra_backends::upstream::{Access, ServerWaits};
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::task::{Task, Vector};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -107,21 +107,24 @@ async fn what_is_in_memory_is_what_the_server_says_and_old_servers_say_nothing()
 async fn texts_become_vectors() {
     let double = Double::default();
     let server = double.serve().await;
-    let texts = ["one".to_owned(), "two".to_owned()];
-    let vectors = json!({ "embeddings": [[0.5, 1.0], [0.0, -1.0]], "prompt_eval_count": 4 });
-    double.answers(Answer::Whole(200, vectors));
-    let embedded = server.embed("m", &texts).await.unwrap();
-    assert_eq!(embedded.vectors, [[0.5, 1.0], [0.0, -1.0]]);
+    let task =
+        Task { query: None, inputs: vec!["one".to_owned(), "two".to_owned()], truncate: true };
+    let embed = async || server.embed("m", &task, Default::default()).await;
+    double.answers(Answer::Whole(
+        200,
+        json!({ "embeddings": [[3.0, 4.0], [0.0, -1.0]], "prompt_eval_count": 4 }),
+    ));
+    let embedded = embed().await.unwrap();
+    assert_eq!(embedded.vectors, [Vector(vec![0.6, 0.8]), Vector(vec![0.0, -1.0])]);
     assert_eq!(embedded.prompt_tokens, Some(4));
-    let asked = json!({ "model": "m", "input": texts, "truncate": false });
-    assert_eq!(*double.asked.lock().unwrap(), asked);
-
-    double.answers(Answer::Whole(200, json!({ "embeddings": [[1.0]] })));
-    assert!(matches!(server.embed("m", &texts).await, Err(ServerError::Unreadable(_))));
+    for wrong in
+        [json!([[1.0]]), json!([[1.0], [1.0, 0.0]]), json!([[], []]), json!([[1.0], ["a"]])]
+    {
+        double.answers(Answer::Whole(200, json!({ "embeddings": wrong })));
+        assert!(matches!(embed().await, Err(ServerError::Unreadable(_))), "{wrong}");
+    }
     double.answers(Answer::Whole(404, json!({ "error": "model \"m\" not found" })));
-    assert_eq!(server.embed("m", &texts).await, Err(ServerError::UnknownModel("m".into())));
-    let many = vec![String::new(); TEXTS_MAX + 1];
-    assert!(matches!(server.embed("m", &many).await, Err(ServerError::Refused(_))));
+    assert_eq!(embed().await, Err(ServerError::UnknownModel("m".into())));
 }
 
 #[tokio::test]

@@ -65,7 +65,9 @@ fn every_operation_has_a_name_of_its_own_and_words() {
                 let schema = &response["content"]["application/json"]["schema"]["$ref"];
                 let name = match path.as_str() {
                     path if path.starts_with("/v1/messages") => "AnthropicError",
-                    path if path.starts_with("/v1/") => "OpenAiError",
+                    path if ["/v1/", "/v2/", "/infill"].iter().any(|it| path.starts_with(it)) => {
+                        "OpenAiError"
+                    }
                     path if path.starts_with("/api/v1/") || !path.starts_with("/api/") => {
                         "ApiError"
                     }

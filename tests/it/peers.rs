@@ -28,6 +28,7 @@ use crate::live::{self, Client, SECOND};
 
 mod chain;
 mod liars;
+mod models;
 mod trust;
 mod visitors;
 
@@ -433,7 +434,7 @@ impl Stranger {
                         quantization: None,
                         context_length: None,
                         is_loaded: true,
-                        calls_tools: false,
+                        forms: vec!["chat".to_owned()], calls_tools: false,
                     };
                     let state = PeerState {
                         clock_ms: clock::now_ms(),

@@ -16,9 +16,10 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::engines::{engines, send};
-use crate::live::programs::BIZRA;
 use crate::live::{self, SECOND, config};
 use crate::python;
+
+mod tasks;
 
 /// llama.cpp's server as a process of its own, ended with the test.
 struct LlamaCpp {
@@ -35,7 +36,7 @@ impl Drop for LlamaCpp {
 }
 
 /// What `cargo xtask test` fetched.
-fn fetched(variable: &str) -> String {
+pub(crate) fn fetched(variable: &str) -> String {
     std::env::var(variable).expect("cargo xtask test sets it")
 }
 
@@ -210,7 +211,7 @@ async fn clients_get_what_they_ask_for_from_a_public_model() {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
-    let (mut config, _) = config_with_installed_engine(dir.path()).await;
+    let mut config = config_with_newer_engine(dir.path());
     config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
     let node = bizra_omega::node::start(config).await.unwrap();
     let mut clients = tokio::process::Command::new(python);
@@ -226,7 +227,7 @@ async fn clients_get_what_they_ask_for_from_a_public_model() {
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn typed_questions_are_answered_with_probabilities() {
     let (dir, model) = (tempfile::tempdir().unwrap(), fetched("BIZRA_TEST_MODEL"));
-    let (mut config, _) = config_with_installed_engine(dir.path()).await;
+    let mut config = config_with_newer_engine(dir.path());
     let decider = dir.path().join("decider.gguf");
     let script = "tests/it/python/decision_model.py";
     let made = Command::new("python3").arg(script).arg(&model).arg(&decider).status().unwrap();
@@ -333,29 +334,21 @@ async fn a_public_model_answers_as_in_llama_cpp() {
     node.shutdown().await;
 }
 
-/// A node that runs models by the engine that `bizra engine install` brings, and that engine.
-async fn config_with_installed_engine(dir: &Path) -> (Config, Value) {
-    // With the environment, which says where the package index is.
-    let mut install = tokio::process::Command::new(BIZRA.as_str());
-    install.args(["engine", "install", "--json"]).env("BIZRA_DATA_DIR", dir);
-    let (code, said, errors) = live::told(install.output().await.unwrap());
-    assert_eq!(code, 0, "{said}{errors}");
-    let engine: Value = serde_json::from_str(&said).unwrap();
-    let mut config = config(dir);
-    config.inference.edge.engine = Engine::LlamaServer;
-    config.inference.edge.llama_server = Some(engine["path"].as_str().unwrap().into());
-    (config, engine)
+/// A node that runs models by a later llama.cpp than conda-forge has.
+fn config_with_newer_engine(dir: &Path) -> Config {
+    let mut config = config_with_engine(dir);
+    config.inference.edge.llama_server = Some(fetched("BIZRA_TEST_NEWER_LLAMA_SERVER").into());
+    config
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
-async fn an_engine_that_is_installed_answers() {
+async fn speculation_changes_neither_text_nor_probabilities() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut config, engine) = config_with_installed_engine(dir.path()).await;
+    let mut config = config_with_newer_engine(dir.path());
     config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
     let model = LocalModels::new(vec![ModelSource::Path(fetched("BIZRA_TEST_MODEL").into())], None)
-        .with_server()
-        .look();
+        .look(Some(&Default::default()));
     for (speedup, chosen) in
         [(2.0, Speculation::NgramMod), (1.05, Speculation::None), (2.0, Speculation::NgramMod)]
     {
@@ -365,7 +358,7 @@ async fn an_engine_that_is_installed_answers() {
     let body = json!({ "messages": chat(&["Hi"]), "max_tokens": 4, "temperature": 0 });
     let answer = post(&format!("http://{}/v1/chat/completions", node.address()), &body).await;
     let payload = &answer["bizra"]["envelope"]["payload"];
-    assert_eq!(payload["engine"], format!("llama.cpp {}", engine["build"].as_str().unwrap()));
+    assert!(payload["engine"].as_str().unwrap().starts_with("llama.cpp b11549"), "{answer}");
 
     let url = format!("http://{}/v1/completions", node.address());
     let seeded = json!({ "prompt": "The", "max_tokens": 8, "temperature": 1.5, "seed": u32::MAX });

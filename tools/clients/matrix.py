@@ -4,8 +4,8 @@
     python3 tools/clients/matrix.py http://127.0.0.1:3001
 
 Each client is installed from PyPI into target/clients/NAME and kept there, 2 GB in all. Answers are checked
-for their form and not for their sense, so the smallest chat model will do. A cell says `yes`, `no` with the
-reason, or `-` where the client has no such thing; after a `no`, the exit code is 1.
+for their form and not for their sense, so the smallest chat model and `all-minilm` will do. A cell says `yes`,
+`no` with the reason, or `-` where the client has no such thing; after a `no`, the exit code is 1.
 """
 
 from __future__ import annotations

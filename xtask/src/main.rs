@@ -32,7 +32,6 @@ Tasks:
   bench-http  the door of the node beside a bare axum server, under wrk; --help has the options
   wheel       the Python wheel with the three programs in it, optimised, in target/wheels; then installs
               it in a clean environment and gets an answer from it; needs Python 3
-  renew-engine pins the newest llama.cpp for `bizra engine install`; needs Python 3
   screenshots takes the pictures of the README anew; needs Python 3 and Chromium
   test-images builds the container image and breaks a federation of three; needs Docker and Compose
   openapi     writes docs/openapi.json anew, as the code says it
@@ -73,9 +72,6 @@ fn main() -> ExitCode {
         Some(&"test-python") if rest.is_empty() => return report(python::test()),
         Some(&"wheel") if rest.is_empty() => return report(python::wheel()),
         Some(&"test-images") if rest.is_empty() => return script("deploy/test-images.sh", &[]),
-        Some(&"renew-engine") if rest.is_empty() => {
-            return script("python3", &["tools/engine/renew.py"]);
-        }
         Some(&"bench") => vec![with(&["bench", "--workspace", "--locked"], rest)],
         Some(&"bench-http") => bench_http(rest),
         Some(&"eval-snr") => vec![snr("eval", rest)],
@@ -87,7 +83,7 @@ fn main() -> ExitCode {
         Some(&"check") => return say(&"check takes one revision at most", ExitCode::from(2)),
         Some(
             task @ (&"test-model" | &"test-python" | &"test-images" | &"wheel" | &"screenshots"
-            | &"renew-engine" | &"openapi" | &"lint"),
+            | &"openapi" | &"lint"),
         ) => {
             return say(&format!("{task} takes no arguments"), ExitCode::from(2));
         }

@@ -15,4 +15,5 @@ pub mod model_server;
 pub mod models;
 pub mod ollama;
 pub mod openai;
+mod task;
 pub mod upstream;

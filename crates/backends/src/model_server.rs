@@ -1,8 +1,9 @@
 //! A model server of any kind.
 
-use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
 use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::task::Task;
+use bizra_domain::inference::{InferenceRequest, KeepAlive};
 
 use crate::edge::built_in::BuiltInAnswer;
 use crate::edge::llama_server::LlamaServerAnswer;
@@ -120,6 +121,21 @@ impl ModelServer {
         }
     }
 
+    /// Loads or unloads `model`; see [`ollama::OllamaServer::keep_alive`]. Returns whether this kind of server can.
+    ///
+    /// # Errors
+    /// When the server is not there, or refuses.
+    pub async fn keep_alive(
+        &self,
+        model: &Description,
+        keep_alive: Option<KeepAlive>,
+    ) -> Result<bool, ServerError> {
+        match self {
+            Self::Ollama(server) => server.keep_alive(model, keep_alive).await.map(|()| true),
+            Self::OpenAi(_) => Ok(false),
+        }
+    }
+
     /// Begins to answer `request` with `model`.
     ///
     /// # Errors
@@ -129,6 +145,15 @@ impl ModelServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<ServerAnswer, ServerError> {
+        if let Some(task) = Task::of(request) {
+            let end = match self {
+                Self::Ollama(server) => server.embed(model, &task, request.load).await?,
+                Self::OpenAi(server) => server.compute(model, &task).await?,
+            };
+            return Ok(ServerAnswer::OpenAi(openai::OpenAiStream::Whole(vec![AnswerPart::End(
+                end,
+            )])));
+        }
         let is_decision = request.form == Form::Decision;
         Ok(match self {
             Self::Ollama(server) if is_decision => {

@@ -5,12 +5,16 @@
 //!   index.json               names, each with the digest it points to; replaced whole
 //!   lock                     held while the index changes
 //!   blobs/sha256/<hex>       files, called by what they hash to
+//!   snapshots/<id>/          links to the blobs of a model with shards or a projector, named as engines expect
 //!   partial/<hex>.part       a file on its way, locked by whoever brings it
+//!   partial/<id>.pull        name and files of an unfinished pull, locked while it runs
 //! ```
 //!
 //! Nothing here is held in memory, so a restart loses nothing, and what one process does the next one
 //! sees at once. Locks are the system's (`flock`): they end with their process, however it ends.
 
+pub mod caches;
+mod conversion;
 pub mod download;
 pub mod engine;
 mod error;
@@ -18,12 +22,13 @@ pub mod hub;
 mod import;
 mod index;
 pub mod inspect;
-mod packages;
+mod listing;
+
 mod part;
+pub mod plan;
 pub mod tuning;
 mod verify;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Read};
@@ -32,19 +37,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_config::Config;
-use bizra_domain::model_store::catalogue::{
-    CatalogueEntry, DOCUMENT_BYTES_MAX, ModelCatalogue, ModelFile,
-};
+use bizra_config::{Config, EdgeConfig};
+use bizra_domain::inference::memory::ModelMemory;
+use bizra_domain::model_store::catalogue::{DOCUMENT_BYTES_MAX, ModelCatalogue};
+use bizra_domain::model_store::hub::quantization_of;
 use bizra_domain::model_store::index::ModelRecord;
-use bizra_domain::model_store::listing::{ListedModel, RemovedModel};
-use bizra_domain::model_store::{DiskFull, ModelName, Presence, PullProgress, Sha256, room};
+use bizra_domain::model_store::listing::RemovedModel;
+use bizra_domain::model_store::{DiskFull, ModelName, PullProgress, Sha256, Shard, room};
 use bizra_os::machine::free_bytes;
 use bizra_os::private_file;
 pub use error::ModelStoreError;
 pub use part::{StopFlag, StopOnDrop};
 
 use crate::edge::llama_server::LlamaServerSettings;
+use crate::models::caches::Caches;
 
 /// The store's folder in the data directory.
 const FOLDER: &str = "models";
@@ -65,9 +71,9 @@ pub struct Installed {
     pub file_name: Option<String>,
     /// What the file hashes to, in hex.
     pub sha256: String,
-    /// Its size.
+    /// Size of all files.
     pub bytes: u64,
-    /// `llama`, `qwen2` or `qwen3`.
+    /// As its header states it, such as `llama`.
     pub architecture: String,
     /// The number format of its weights.
     pub quantization: String,
@@ -75,6 +81,10 @@ pub struct Installed {
     pub parameters: u64,
     /// Tokens of context that it was made for.
     pub context: u32,
+    /// Names on the hub that mean this model.
+    pub aliases: Vec<String>,
+    /// The fault in its files, with the command that repairs it.
+    pub damage: Option<String>,
 }
 
 type FreeBytes = dyn Fn(&Path) -> Option<u64> + Send + Sync;
@@ -86,8 +96,9 @@ pub struct ModelStore {
     /// Bytes that stay free on the disk.
     floor: u64,
     free: Arc<FreeBytes>,
-    /// Whether llama.cpp runs what the built-in engine does not.
-    has_server: bool,
+    /// Says which engine and how much memory there is; `None` is the built-in engine and no limit.
+    edge: Option<Arc<EdgeConfig>>,
+    caches: Arc<Caches>,
 }
 
 impl fmt::Debug for ModelStore {
@@ -96,7 +107,7 @@ impl fmt::Debug for ModelStore {
     }
 }
 
-/// Every model that is here with its whole file, by name. Reads one small file, and asks for the size
+/// Every installed model, by name. Reads one small file, and asks for the size
 /// of each model; nobody has to wait for it.
 ///
 /// # Errors
@@ -153,16 +164,44 @@ impl ModelStore {
     /// The store in `data_dir`, which leaves `free_bytes_min` of the disk free. Makes nothing yet.
     pub fn new(data_dir: &Path, free_bytes_min: u64) -> Self {
         let free = Arc::new(free_bytes);
-        Self { dir: data_dir.join(FOLDER), floor: free_bytes_min, free, has_server: false }
+        Self {
+            dir: data_dir.join(FOLDER),
+            floor: free_bytes_min,
+            free,
+            edge: None,
+            caches: Arc::default(),
+        }
     }
 
     /// The store of a node with this configuration.
     pub fn from_config(config: &Config) -> Self {
-        let has_server =
-            LlamaServerSettings::from_config(&config.inference.edge, &config.node.data_dir)
-                .is_some();
         let store = Self::new(&config.node.data_dir, config.store.free_bytes_min);
-        Self { has_server, ..store }
+        Self { edge: Some(Arc::new(config.inference.edge.clone())), ..store }
+            .with_caches(Caches::of_user())
+    }
+
+    /// The same, which offers and links the models in `caches`.
+    #[must_use]
+    pub fn with_caches(self, caches: Caches) -> Self {
+        Self { caches: Arc::new(caches), ..self }
+    }
+
+    /// Looked up each time, since llama.cpp may be installed while a node runs.
+    fn server(&self) -> Option<LlamaServerSettings> {
+        LlamaServerSettings::from_config(self.edge.as_ref()?, self.dir.parent()?)
+    }
+
+    /// Memory for models on this machine. Blocks while llama.cpp lists its devices.
+    pub fn memory(&self) -> ModelMemory {
+        let machine = bizra_os::machine::read();
+        // Not what is free now: loaded models make room.
+        let all = machine.memory.into_iter().chain(machine.limit).map(|it| it.total / 4 * 3).min();
+        let ram_bytes = self
+            .edge
+            .as_ref()
+            .and_then(|edge| Some(edge.memory_bytes).filter(|it| *it > 0).or(all));
+        let gpu_bytes = self.server().and_then(|server| engine::gpu_bytes(&server.program));
+        ModelMemory::new(ram_bytes.unwrap_or(u64::MAX), gpu_bytes.unwrap_or(0))
     }
 
     /// The same, told by `free` how much of the disk is free.
@@ -175,96 +214,82 @@ impl ModelStore {
         self
     }
 
-    /// Every model that is here with its whole file, by name.
+    /// Every installed model by name, damaged ones included.
     ///
     /// # Errors
     /// When the index cannot be read.
     pub fn installed(&self) -> Result<Vec<Installed>, ModelStoreError> {
         let index = self.index()?;
-        let is_whole = |record: &&ModelRecord| {
-            fs::metadata(self.blob(&record.sha256))
-                .is_ok_and(|file| file.is_file() && file.len() == record.bytes)
+        let described = |record: &ModelRecord| {
+            let mut model = self.describe(record);
+            let mut earlier = index.records().iter().filter(|it| it.added_ms < record.added_ms);
+            // A later quantization does not change what the repository's name means.
+            if earlier.any(|it| it.repository() == record.repository()) {
+                model.aliases.retain(|alias| alias.contains(':'));
+            }
+            model
         };
-        let records = index.records().iter().filter(is_whole);
-        Ok(records.map(|record| self.describe(record)).collect())
+        Ok(index.records().iter().map(described).collect())
+    }
+
+    /// The record of the first undamaged model that `is_wanted`.
+    pub fn find(
+        &self,
+        is_wanted: impl Fn(&Installed, &ModelRecord) -> bool,
+    ) -> Option<ModelRecord> {
+        let index = self.index().ok()?;
+        let is_it = |record: &&ModelRecord| {
+            Some(self.describe(record))
+                .is_some_and(|it| it.damage.is_none() && is_wanted(&it, record))
+        };
+        index.records().iter().find(is_it).cloned()
     }
 
     fn describe(&self, record: &ModelRecord) -> Installed {
+        let repository = record.repository().map(|it| format!("hf.co/{it}"));
+        let tags = [
+            record.file_name.as_deref().and_then(quantization_of),
+            Some(record.quantization.clone()),
+        ];
+        let tagged = repository
+            .iter()
+            .flat_map(|name| tags.iter().flatten().map(move |tag| format!("{name}:{tag}")));
+        let damage = record.damage.clone().or_else(|| {
+            (!self.is_whole(record)).then(|| "a file is missing or has another size".to_owned())
+        });
         Installed {
             name: record.name.to_string(),
-            path: self.blob(&record.sha256),
+            path: self.path(record),
             file_name: record.file_name.clone(),
             sha256: record.sha256.to_hex(),
-            bytes: record.bytes,
+            bytes: record.total_bytes(),
             architecture: record.architecture.clone(),
             quantization: record.quantization.clone(),
             parameters: record.parameters,
             context: record.context,
+            aliases: tagged.chain(repository.clone()).collect(),
+            damage: damage.map(|reason| {
+                format!(
+                    "model {} is damaged: {reason}; repair it with: {}",
+                    record.name,
+                    repair(record)
+                )
+            }),
         }
     }
 
-    /// What is installed, and what `catalogue` has beside it.
-    ///
-    /// # Errors
-    /// When the index cannot be read.
-    pub fn list(&self, catalogue: &ModelCatalogue) -> Result<Vec<ListedModel>, ModelStoreError> {
-        let index = self.index()?;
-        let mut listed: Vec<ListedModel> = index
-            .records()
-            .iter()
-            .map(|record| self.list_installed(record, catalogue.find(&record.name)))
-            .collect();
-        let others = catalogue.entries().iter().filter(|entry| index.find(&entry.name).is_none());
-        listed.extend(others.map(|entry| self.list_other(entry)));
-        Ok(listed)
+    fn is_whole(&self, record: &ModelRecord) -> bool {
+        record.blobs().all(|blob| {
+            fs::metadata(self.blob(&blob.sha256))
+                .is_ok_and(|file| file.is_file() && file.len() == blob.bytes)
+        })
     }
 
-    fn list_installed(&self, record: &ModelRecord, entry: Option<&CatalogueEntry>) -> ListedModel {
-        let blob = self.blob(&record.sha256);
-        let bytes_here = fs::metadata(&blob).map_or(0, |file| file.len());
-        let presence = match bytes_here == record.bytes {
-            false => Presence::Missing,
-            true if is_held(&blob) => Presence::Loaded,
-            true => Presence::Installed,
-        };
-        // A name of the catalogue may have been given to another file.
-        let known = entry.and_then(|entry| Some((entry, entry.file(&record.sha256)?)));
-        ListedModel {
-            name: record.name.clone(),
-            presence,
-            bytes: record.bytes,
-            bytes_here,
-            sha256: record.sha256,
-            quantization: record.quantization.clone(),
-            parameters: Some(record.parameters),
-            context: record.context,
-            licence: record.licence.clone(),
-            memory_bytes: known.map(|(_, file)| file.memory_bytes),
-            description: known.map(|(entry, _)| entry.description.clone()),
-            source: record.source.clone(),
-        }
-    }
-
-    fn list_other(&self, entry: &CatalogueEntry) -> ListedModel {
-        let bytes_here = |file: &ModelFile| {
-            let (bytes, sha256) = file.download();
-            fs::metadata(self.partial(&sha256)).map_or(0, |part| part.len().min(bytes))
-        };
-        let begun = entry.files().iter().find(|file| bytes_here(file) > 0);
-        let file = begun.unwrap_or(entry.first());
-        ListedModel {
-            name: entry.name.clone(),
-            presence: if begun.is_some() { Presence::Partial } else { Presence::Available },
-            bytes: file.bytes,
-            bytes_here: bytes_here(file),
-            sha256: file.sha256,
-            quantization: file.quantization.clone(),
-            parameters: None,
-            context: entry.context,
-            licence: Some(entry.licence.clone()),
-            memory_bytes: Some(file.memory_bytes),
-            description: Some(entry.description.clone()),
-            source: file.origin(),
+    /// The file that an engine is given.
+    fn path(&self, record: &ModelRecord) -> PathBuf {
+        match snapshot_names(record).first() {
+            Some(first) => self.snapshots().join(record.content_id()).join(first),
+            None => self.blob(&record.sha256),
         }
     }
 
@@ -289,12 +314,8 @@ impl ModelStore {
         {
             return Err(ModelStoreError::InUse(name.clone()));
         }
-        // What pulls of it left: of the model's files, and of wheels that they are in.
-        let files = catalogue.find(name).map(CatalogueEntry::files).unwrap_or_default().iter();
-        let digests = files.flat_map(|file| [file.sha256, file.download().1]);
-        let digests: BTreeSet<_> =
-            digests.chain(record.as_ref().map(|record| record.sha256)).collect();
-        let partials: Vec<_> = digests.iter().map(|sha256| self.partial(sha256)).collect();
+        let partials = self.pending().into_iter().filter(|it| it.name.is_same(name));
+        let partials: Vec<_> = partials.flat_map(|pending| self.pending_paths(&pending)).collect();
         if partials.iter().any(|partial| is_held(partial)) {
             return Err(ModelStoreError::Coming(name.clone()));
         }
@@ -308,7 +329,10 @@ impl ModelStore {
             bytes_freed += self.collect(&index)?;
         }
         for partial in partials {
-            bytes_freed += fs::metadata(&partial).map_or(0, |file| file.len());
+            if partial.extension().is_some_and(|it| it == "part") {
+                bytes_freed += fs::metadata(&partial).map_or(0, |file| file.len());
+            }
+            let _ = fs::remove_dir_all(partial.with_extension("d"));
             remove_if_there(&partial)?;
             remove_if_there(&partial.with_extension("etag"))?;
         }
@@ -342,8 +366,13 @@ impl ModelStore {
         self.dir.join("blobs").join("sha256")
     }
 
-    fn blob(&self, sha256: &Sha256) -> PathBuf {
+    /// The path of a file by its digest.
+    pub fn blob(&self, sha256: &Sha256) -> PathBuf {
         self.blobs().join(sha256.to_hex())
+    }
+
+    fn snapshots(&self) -> PathBuf {
+        self.dir.join("snapshots")
     }
 
     fn partials(&self) -> PathBuf {
@@ -361,6 +390,25 @@ impl ModelStore {
             made.map_err(|source| ModelStoreError::io(&dir, source))?;
         }
         Ok(())
+    }
+}
+
+/// File names in the snapshot of a model, in the order of its blobs; none for a model in one file.
+fn snapshot_names(record: &ModelRecord) -> Vec<String> {
+    let mut names: Vec<String> = match (record.shards.len(), record.projector) {
+        (0, None) => return Vec::new(),
+        (0, Some(_)) => vec!["weights.gguf".to_owned()],
+        (further, _) => Shard { stem: "weights", number: 1, count: further + 1 }.names().collect(),
+    };
+    names.extend(record.projector.map(|_| format!("mmproj-{}", names[0])));
+    names
+}
+
+/// The command that repairs a damaged model.
+fn repair(record: &ModelRecord) -> String {
+    match record.is_imported() {
+        true => format!("bizra models import FILE --name {}", record.name),
+        false => format!("bizra models pull {}", record.name),
     }
 }
 

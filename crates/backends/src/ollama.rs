@@ -9,28 +9,37 @@
 //! model's template, ignores `top_k`, `min_p` and `repeat_penalty`, and lists nothing but names.
 
 pub mod chat;
-pub mod embed;
+mod context;
+
 pub mod frames;
 mod lines;
 pub mod pull;
 
-use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::answer::ServerError;
+use std::sync::Arc;
+
+use bizra_domain::inference::answer::{AnswerEnd, ServerError};
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::memory::CONTEXT_MAX;
+use bizra_domain::inference::task::Task;
+use bizra_domain::inference::{Footprint, InferenceRequest, KeepAlive, LoadOptions, estimate};
 use ollama_rs::Ollama;
 use ollama_rs::error::OllamaError;
 use ollama_rs::models::LocalModel;
 use reqwest::{Client, Response, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::decision::decide;
 use crate::ollama::chat::{OllamaChat, THINK, body, path};
+use crate::ollama::context::{Contexts, is_overflow};
 use crate::ollama::frames::FrameError;
 use crate::openai::OpenAiStream;
+use crate::task::in_batches;
 use crate::upstream;
 use crate::upstream::{
-    ANSWER_BYTES_MAX, Access, Description, MODELS_MAX, ServerWaits, clip, is_name, read_at_most,
-    reason_of, refusal,
+    ANSWER_BYTES_MAX, Access, Description, MODELS_MAX, ServerWaits, clip, forms, is_name,
+    read_at_most, reason_of, refusal,
 };
 
 impl From<FrameError> for ServerError {
@@ -49,6 +58,7 @@ pub struct OllamaServer {
     client: Client,
     ollama: Ollama,
     waits: ServerWaits,
+    contexts: Arc<Contexts>,
 }
 
 impl OllamaServer {
@@ -64,7 +74,7 @@ impl OllamaServer {
         url.set_path(&format!("{}/", url.path().trim_end_matches('/')));
         let client = upstream::client(waits, access)?;
         let ollama = Ollama::builder().url(url.clone()).reqwest_client(client.clone()).build();
-        Ok(Self { url, client, ollama, waits })
+        Ok(Self { url, client, ollama, waits, contexts: Arc::default() })
     }
 
     /// Its address.
@@ -80,22 +90,37 @@ impl OllamaServer {
         let listed = self.within_probe(self.ollama.list_local_models()).await?;
         let mut tags: Option<Vec<Tag>> = None;
         let loaded = self.loaded().await;
-        let is_loaded = |name: &str| loaded.iter().any(|tag| tag.name == name);
+        let as_loaded = |model: Description| {
+            let running = loaded.iter().find(|tag| tag.name == model.name);
+            self.contexts.observe(
+                &model.name,
+                model.context_length,
+                running.and_then(|it| it.context_length),
+            );
+            let expiry =
+                running.and_then(|it| it.expires_at.as_ref()?.parse::<jiff::Timestamp>().ok());
+            let footprint = Footprint {
+                bytes: running.map_or(0, |it| it.size),
+                gpu_bytes: running.map_or(0, |it| it.size_vram),
+                expires_ms: expiry.and_then(|it| it.as_millisecond().try_into().ok()),
+                ..model.footprint
+            };
+            Description { is_loaded: running.is_some(), footprint, ..model }
+        };
         let mut models = Vec::with_capacity(listed.len().min(MODELS_MAX));
         let listed = listed.into_iter().filter(|model| is_name(&model.name));
         for model in listed.take(MODELS_MAX) {
             let is_same =
                 |old: &&Description| old.name == model.name && old.modified_at == model.modified_at;
             if let Some(old) = known.iter().find(is_same) {
-                models.push(Description { is_loaded: is_loaded(&old.name), ..old.clone() });
+                models.push(as_loaded(old.clone()));
                 continue;
             }
             if tags.is_none() {
                 tags = Some(self.get::<OllamaTags>("tags").await?.models);
             }
             let tag = tags.iter().flatten().find(|tag| tag.name == model.name);
-            let is_loaded = is_loaded(&model.name);
-            models.push(Description { is_loaded, ..self.describe(model, tag).await? });
+            models.push(as_loaded(self.describe(model, tag).await?));
         }
         Ok(models)
     }
@@ -128,10 +153,9 @@ impl OllamaServer {
             facts.iter().find(|(key, _)| key.ends_with(suffix))?.1.as_u64()
         };
         let capabilities = show.as_ref().map(|show| show.capabilities.as_slice());
-        let can = |what: &str| match capabilities {
-            None | Some([]) => true,
-            Some(capabilities) => capabilities.iter().any(|word| word == what),
-        };
+        let says =
+            |what: &str| capabilities.is_some_and(|words| words.iter().any(|word| word == what));
+        let can = |what: &str| capabilities.is_none_or(<[_]>::is_empty) || says(what);
         Ok(Description {
             digest: tag.and_then(|tag| tag.digest.clone()).filter(|digest| is_digest(digest)),
             parameters: fact("general.parameter_count"),
@@ -139,10 +163,15 @@ impl OllamaServer {
                 .and_then(|tag| tag.details.quantization_level.clone())
                 .filter(|level| !level.is_empty() && level.len() <= 32),
             context_length: fact(".context_length").and_then(|tokens| tokens.try_into().ok()),
-            can_chat: can("completion"),
+            forms: forms(&[
+                (Form::Chat, can("completion")),
+                (Form::Infill, says("insert")),
+                (Form::Embedding, says("embedding")),
+                (Form::Decision, says("decision")),
+            ]),
             calls_tools: can("tools"),
             reads_images: can("vision"),
-            decides: capabilities.is_some_and(|words| words.iter().any(|word| word == "decision")),
+            footprint: Footprint { file_bytes: model.size, ..Footprint::default() },
             is_loaded: false,
             name: model.name,
             modified_at: model.modified_at,
@@ -173,12 +202,28 @@ impl OllamaServer {
         request: &InferenceRequest,
     ) -> Result<OllamaChat, ServerError> {
         let mut body = body(model, request);
+        let prompt_tokens = estimate::prompt_tokens(request);
+        // All callers share the context, so only a prompt that needs more gets more.
+        let asked = request.load.context_tokens.unwrap_or(0).min(CONTEXT_MAX);
+        let mut wanted = Contexts::needed(prompt_tokens, request.max_tokens).max(asked);
         loop {
+            if self.contexts.is_unknown_for(model, wanted) {
+                let running = self.loaded().await.into_iter().find(|tag| tag.name == model);
+                self.contexts.observe(model, None, running.and_then(|it| it.context_length));
+            }
+            let context = self.contexts.choose(model, wanted);
+            if let Some(tokens) = context {
+                body["options"]["num_ctx"] = tokens.into();
+            }
             let answer = self.post(path(request.form), &body).await?;
             if answer.status().is_success() {
                 return Ok(OllamaChat::new(answer, self.waits, request.max_tokens));
             }
             let error = refusal(answer, model, self.waits.probe).await;
+            if is_overflow(&error) {
+                wanted = self.contexts.grow(model, context, prompt_tokens)?;
+                continue;
+            }
             // A model that does not think answers as well without being told how much.
             let is_about_it = matches!(&error, ServerError::Rejected { reason, .. }
                 if reason.contains(THINK));
@@ -187,6 +232,72 @@ impl OllamaServer {
                 return Err(error);
             }
         }
+    }
+
+    /// The embeddings of a task.
+    ///
+    /// # Errors
+    /// When the server is not there or refuses, or an input is too long and may not be truncated.
+    pub async fn embed(
+        &self,
+        model: &str,
+        task: &Task,
+        load: LoadOptions,
+    ) -> Result<AnswerEnd, ServerError> {
+        let keep_alive = load.keep_alive.map(KeepAlive::seconds);
+        let embed = async |inputs: &[String], truncate: bool| {
+            let mut body = json!({ "model": model, "input": inputs, "keep_alive": keep_alive });
+            body["truncate"] = truncate.into();
+            self.call("embed", &body, model).await
+        };
+        // Ollama does not say whether it has truncated, so it is first told not to.
+        in_batches(task, async |inputs| match embed(inputs, false).await {
+            Err(error) if is_overflow(&error) && task.truncate => {
+                Ok((embed(inputs, true).await?, true))
+            }
+            Err(error) if is_overflow(&error) => {
+                let running = self.loaded().await.into_iter().find(|tag| tag.name == model);
+                let context = running.and_then(|it| it.context_length).unwrap_or_default();
+                let longest = inputs
+                    .iter()
+                    .map(|it| estimate::answer_tokens(it, 0))
+                    .max()
+                    .unwrap_or_default();
+                Err(ServerError::TooLong { tokens: longest.max(context + 1), context })
+            }
+            response => Ok((response?, false)),
+        })
+        .await
+    }
+
+    /// Loads `model` and sets the time for which it stays; a time of 0 unloads it.
+    ///
+    /// # Errors
+    /// When the server is not there, or refuses.
+    pub async fn keep_alive(
+        &self,
+        model: &Description,
+        keep_alive: Option<KeepAlive>,
+    ) -> Result<(), ServerError> {
+        let mut body = json!({ "model": model.name, "stream": false, "keep_alive": keep_alive.map(KeepAlive::seconds) });
+        if let Some(tokens) = self.contexts.choose(&model.name, 0) {
+            body["options"] = json!({ "num_ctx": tokens });
+        }
+        let is_embedder = model.serves(Form::Embedding) && keep_alive != Some(KeepAlive::For(0));
+        self.call(if is_embedder { "embed" } else { "generate" }, &body, &model.name)
+            .await
+            .map(drop)
+    }
+
+    async fn call(
+        &self,
+        what: &str,
+        body: &serde_json::Value,
+        model: &str,
+    ) -> Result<serde_json::Value, ServerError> {
+        let mut url = self.url.clone();
+        url.set_path(&format!("{}api/{what}", self.url.path()));
+        upstream::call(&self.client, url, Some(body), model, self.waits.first_token).await
     }
 
     /// Has `model` answer typed questions, see [`decide`].
@@ -241,6 +352,13 @@ struct Tag {
     digest: Option<String>,
     #[serde(default)]
     details: Details,
+    /// Of a loaded model, as the rest.
+    #[serde(default)]
+    size: u64,
+    #[serde(default)]
+    size_vram: u64,
+    context_length: Option<usize>,
+    expires_at: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]

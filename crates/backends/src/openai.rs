@@ -12,16 +12,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
 use bizra_domain::inference::conversation::{Form, Role};
+use bizra_domain::inference::task::Task;
+use bizra_domain::inference::{FinishReason, InferenceRequest};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, Response, Url};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
 use crate::decision::decide;
 use crate::openai::chat::{ExpectedAnswer, How, OpenAiChat, body, leave_out, path, whole};
+use crate::task::in_batches;
 use crate::upstream;
 use crate::upstream::{
     ANSWER_BYTES_MAX, Access, Description, ServerWaits, read_at_most, reason_of, refusal,
@@ -40,11 +42,13 @@ pub struct OpenAiServer {
     can: Arc<Can>,
 }
 
-/// What the server was found not to take. It is asked again after a restart of the node.
+/// What the server was found to take. It is asked again after a restart of the node.
 #[derive(Debug)]
 struct Can {
     stream: AtomicBool,
     count: AtomicBool,
+    /// Whether the server is llama.cpp.
+    llama_cpp: AtomicBool,
 }
 
 /// An answer.
@@ -89,7 +93,11 @@ impl OpenAiServer {
         };
         url.set_path(&path);
         let client = upstream::client(waits, access)?;
-        let can = Can { stream: AtomicBool::new(true), count: AtomicBool::new(true) };
+        let can = Can {
+            stream: AtomicBool::new(true),
+            count: AtomicBool::new(true),
+            llama_cpp: AtomicBool::new(false),
+        };
         Ok(Self { url, client, waits, can: Arc::new(can) })
     }
 
@@ -110,7 +118,9 @@ impl OpenAiServer {
             if !answer.status().is_success() {
                 return Err(refusal(answer, "", wait).await);
             }
-            models::read(&read_at_most(answer, ANSWER_BYTES_MAX).await?)
+            let list = read_at_most(answer, ANSWER_BYTES_MAX).await?;
+            self.can.llama_cpp.store(models::is_llama_cpp(&list), Ordering::Relaxed);
+            models::read(&list)
         };
         let timed = timeout(wait, look).await;
         timed.unwrap_or(Err(ServerError::Silent(wait)))
@@ -132,7 +142,74 @@ impl OpenAiServer {
         }
         let is_prefill = request.form == Form::Chat && request.prompt_role == Role::Assistant;
         let begun = if is_prefill { request.prompt.clone() } else { String::new() };
-        self.ask(model, request.form, body, ExpectedAnswer { begun, is_call: false }).await
+        if request.form == Form::Infill && self.can.llama_cpp.load(Ordering::Relaxed) {
+            return self.infill(body).await;
+        }
+        let stop = self.take_stop(request, &mut body);
+        self.ask(model, request.form, body, ExpectedAnswer { begun, stop, is_call: false }).await
+    }
+
+    /// The same, known to be llama.cpp.
+    pub(crate) fn of_llama_cpp(self) -> Self {
+        self.can.llama_cpp.store(true, Ordering::Relaxed);
+        self
+    }
+
+    /// Moves the stop strings from `body` to the node if the server is llama.cpp, which loses the text that it held back as
+    /// the possible start of one when `max_tokens` is reached.
+    pub(crate) fn take_stop(
+        &self,
+        request: &InferenceRequest,
+        body: &mut Map<String, Value>,
+    ) -> Vec<String> {
+        if !self.can.llama_cpp.load(Ordering::Relaxed) || body.remove("stop").is_none() {
+            return Vec::new();
+        }
+        // The node ends the stream before the server's own count comes.
+        body.insert("timings_per_token".to_owned(), true.into());
+        request.stop.clone()
+    }
+
+    /// llama.cpp ignores `suffix`, and has an endpoint of its own.
+    async fn infill(&self, mut body: Map<String, Value>) -> Result<OpenAiStream, ServerError> {
+        for (ours, theirs) in [("prompt", "input_prefix"), ("suffix", "input_suffix")] {
+            let text = body.remove(ours).unwrap_or_default();
+            body.insert(theirs.to_owned(), text);
+        }
+        let answer = self.call("infill", Some(&body.into())).await?;
+        let count = |key: &str| answer[key].as_u64().and_then(|count| usize::try_from(count).ok());
+        let reason =
+            if answer["stop_type"] == "limit" { FinishReason::Length } else { FinishReason::Stop };
+        let end = AnswerEnd {
+            prompt_tokens: count("tokens_evaluated"),
+            completion_tokens: count("tokens_predicted"),
+            ..AnswerEnd::new(reason)
+        };
+        let text = answer["content"]
+            .as_str()
+            .filter(|it| !it.is_empty())
+            .map(|it| AnswerPart::Text(it.to_owned()));
+        Ok(OpenAiStream::Whole([AnswerPart::End(end)].into_iter().chain(text).collect()))
+    }
+
+    /// The embeddings or scores of a task. Inputs that are too long are the server's to cut or refuse.
+    ///
+    /// # Errors
+    /// When the server is not there, refuses, or does not give one result for each input.
+    pub async fn compute(&self, model: &str, task: &Task) -> Result<AnswerEnd, ServerError> {
+        let mut url = self.url.clone();
+        url.set_path(&format!("{}{}", self.url.path(), path(task.form())));
+        in_batches(task, async |inputs| {
+            let body = match &task.query {
+                Some(query) => json!({
+                    "model": model, "query": query, "documents": inputs, "top_n": inputs.len(),
+                }),
+                None => json!({ "model": model, "input": inputs, "encoding_format": "float" }),
+            };
+            let wait = self.waits.first_token;
+            Ok((upstream::call(&self.client, url.clone(), Some(&body), model, wait).await?, false))
+        })
+        .await
     }
 
     /// Asks for what a server has beside the interface: `path` is that from its root. Without a body it

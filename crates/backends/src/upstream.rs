@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::inference::Footprint;
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::conversation::Form;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Proxy, Response, StatusCode, Url, redirect};
 use rustls::pki_types::CertificateDer;
@@ -106,16 +108,31 @@ pub struct Description {
     pub quantization: Option<String>,
     /// Tokens of context.
     pub context_length: Option<usize>,
-    /// Whether it answers prompts. Where this is not reported it is taken to.
-    pub can_chat: bool,
+    /// The forms of request that it serves. Where nothing is reported it is taken to chat.
+    pub forms: Vec<Form>,
     /// Whether it is in the server's memory.
     pub is_loaded: bool,
     /// Whether it calls tools. Where this is not reported it is taken to.
     pub calls_tools: bool,
     /// Whether it can be shown pictures. Where this is not reported it is taken to.
     pub reads_images: bool,
-    /// Whether it answers typed questions. Where this is not reported it is taken not to.
-    pub decides: bool,
+    /// Size and lifetime in memory.
+    pub footprint: Footprint,
+}
+
+impl Description {
+    /// Whether it serves requests of this form.
+    pub fn serves(&self, form: Form) -> bool {
+        self.forms.contains(&form)
+    }
+}
+
+/// The forms whose flag is set; whatever chats also completes.
+pub fn forms(flags: &[(Form, bool)]) -> Vec<Form> {
+    let set = flags.iter().filter(|(_, is_set)| *is_set);
+    set.flat_map(|(form, _)| [Some(*form), (*form == Form::Chat).then_some(Form::Completion)])
+        .flatten()
+        .collect()
 }
 
 /// A client that goes where it is told: no redirects, and no proxy but the one given.
@@ -243,6 +260,9 @@ pub(super) fn server_error(reason: &str) -> ServerError {
     // llama.cpp's words to every running request when their shared KV cache is full.
     if reason.starts_with("Context size has been exceeded") {
         ServerError::Preempted
+    } else if reason.starts_with("input") && reason.contains("is too large to process") {
+        // The same server, for an input to embed or rank that exceeds its batch.
+        ServerError::Rejected { status: 400, reason: clip(reason) }
     } else {
         ServerError::Refused(clip(reason))
     }

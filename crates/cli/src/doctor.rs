@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use bizra_backends::models::ModelStore;
 use bizra_config::{Config, Flags};
 use bizra_domain::hardware::{Bound, Fit, Machine, Memory, fit, needed_bytes};
 use bizra_os::{machine, program};
@@ -146,7 +147,9 @@ pub(super) async fn run(
             ));
             findings.push(models::size(&machine));
             advice = models::advice(&machine, is_served);
-            findings.push(models::tier(&machine, is_served));
+            let memory = ModelStore::from_config(&config).memory();
+            findings.extend(models::recommendation(&config, &machine, memory));
+            findings.push(models::tier(&machine, is_served, memory.gpu_bytes));
         }
     }
     let failed = findings.iter().filter(|finding| finding.state == Severity::Fail).count();

@@ -1,34 +1,39 @@
 //! `bizra engine`: what computes with the models of this machine, and how llama.cpp gets here.
 
-use std::sync::Arc;
-
-use bizra_backends::models::engine::{ListedEngine, install, list};
+use bizra_backends::models::engine::{ListedEngine, list};
 use bizra_backends::models::tuning::tune;
-use bizra_config::Config;
-use bizra_domain::model_store::{PullProgress, PullStage};
+use bizra_config::{Config, Engine};
+use bizra_domain::engine_build::Build;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::show_while;
+use bizra_terminal::fetch::{install_engine, size};
 use clap::Subcommand;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::{Value, json};
-use tokio::sync::watch;
 
 use crate::client::NodeTarget;
 use crate::commands::Say;
 use crate::show;
 use crate::show::table;
-use crate::target::running;
 
 #[derive(Clone, Debug, Subcommand)]
 pub(super) enum EngineCommand {
     /// List the engines of this machine, their builds, and which one a node uses
     List,
-    /// Bring llama.cpp to this machine, which runs every GGUF model, several times as fast; needs Python 3.10
-    Install,
+    /// Install or update llama.cpp for this machine's GPU; it runs every GGUF model, with tool calls and images
+    Install {
+        /// The build [default: the first for this machine that starts]
+        #[arg(long, value_parser = PossibleValuesParser::new(Build::ALL.map(Build::as_str)).map(parse_build))]
+        build: Option<Build>,
+    },
     /// Measure whether guessing ahead makes a model rewrite files faster on this machine, and use it if so
     Tune {
         /// The model, as bizra models prints it [default: the one that answers by default]
         model: Option<String>,
     },
+}
+
+fn parse_build(name: String) -> Build {
+    Build::ALL.into_iter().find(|build| build.as_str() == name).unwrap_or(Build::Cpu)
 }
 
 /// Carries out a command; needs no node.
@@ -44,13 +49,14 @@ pub(super) async fn run(
             say.answer(&json!({ "engines": engines }), listed)
         }
         EngineCommand::Tune { model } => run_tune(model.as_deref(), &config, say).await,
-        EngineCommand::Install => {
-            let (news, latest) = watch::channel(PullProgress::of(PullStage::Waiting, 0, 0));
-            let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
-            let work = install(&config, tell);
-            let engine = show_while("llama.cpp", say.is_json, say.errors, latest, work).await?;
-            if !say.is_json && running(&config.node.data_dir)?.is_some() {
-                writeln!(say.errors, "The node that runs uses it when it is started again.")?;
+        EngineCommand::Install { build } => {
+            let engine = install_engine(&config, build, say.is_json, say.errors).await?;
+            let edge = &config.inference.edge;
+            if !say.is_json && (edge.llama_server.is_some() || edge.engine == Engine::BuiltIn) {
+                writeln!(
+                    say.errors,
+                    "It is not used while inference.edge.llama_server or inference.edge.engine names another."
+                )?;
             }
             say.answer(&to_json(&engine), show::fields)
         }
@@ -73,18 +79,23 @@ async fn run_tune(name: Option<&str>, config: &Config, say: &mut Say<'_>) -> Res
 }
 
 fn to_json(engine: &ListedEngine) -> Value {
-    let ListedEngine { name, build, path, is_used } = engine;
+    let ListedEngine { name, build, path, gpus, is_used } = engine;
+    let gpus: Vec<_> = gpus
+        .iter()
+        .map(|gpu| format!("{} ({})", gpu.name, size(gpu.memory.unwrap_or(0))))
+        .collect();
     json!({
         "name": name,
         "build": build.as_ref().ok(),
         "error": build.as_ref().err(),
-        "path": path,
+        "path": path, "device": if gpus.is_empty() { "CPU".to_owned() } else { gpus.join(", ") },
         "used": is_used,
     })
 }
 
 fn listed(answer: &Value) -> String {
-    let mut rows = vec![["ENGINE", "STATE", "BUILD", "PROGRAM"].map(str::to_owned).to_vec()];
+    let mut rows =
+        vec![["ENGINE", "STATE", "BUILD", "DEVICE", "PROGRAM"].map(str::to_owned).to_vec()];
     for engine in answer["engines"].as_array().into_iter().flatten() {
         let state = match (engine["error"].is_null(), engine["used"] == true) {
             (false, _) => "broken",
@@ -92,13 +103,14 @@ fn listed(answer: &Value) -> String {
             (true, false) => "works",
         };
         let build = if engine["build"].is_null() { &engine["error"] } else { &engine["build"] };
-        let [name, build, path] = [&engine["name"], build, &engine["path"]].map(show::plain);
-        rows.push(vec![name, state.to_owned(), build, path]);
+        let [name, build, device, path] =
+            [&engine["name"], build, &engine["device"], &engine["path"]].map(show::plain);
+        rows.push(vec![name, state.to_owned(), build, device, path]);
     }
     // One is always there.
     let hint = match rows.len() {
         ..=2 => {
-            "\nbizra engine install brings llama.cpp, which runs every GGUF model, several times as fast\n"
+            "\nbizra engine install brings llama.cpp, which uses the GPU and runs every GGUF model\n"
         }
         _ => "",
     };

@@ -105,7 +105,7 @@ fn choose<'m>(models: &'m Value, asked: Option<&str>) -> Result<&'m Value, CliEr
         None => models.find(|model| is_fit(model)).ok_or_else(|| {
             let error = "no model here is fit for an agent: it has to call tools and to read 16,384 tokens or \
                          more. Run bizra engine install, and fetch one: \
-                         bizra models pull llama-3.2-3b-instruct. Or name one with --model";
+                         bizra models pull qwen3.5:9b. Or name one with --model";
             CliError::Usage(error.to_owned())
         }),
     }

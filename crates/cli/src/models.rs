@@ -4,13 +4,15 @@
 use std::path::{Path, PathBuf};
 
 use bizra_backends::models::hub::Hub;
+use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{Installed, ModelStore, ModelStoreError, StopFlag, catalogue};
+use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::listing::{FileCondition, StoreListing};
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{ProgressDisplay, SHOW_PAUSE, fetch, show_while, size};
+use bizra_terminal::fetch::{ProgressDisplay, SHOW_PAUSE, fetch, offer_engine, show_while, size};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -19,6 +21,7 @@ use crate::client::{NodeClient, NodeTarget};
 use crate::commands::Say;
 use crate::show;
 use crate::show::table;
+use crate::target::running;
 
 #[derive(Debug, Args)]
 pub(super) struct ModelsArgs {
@@ -30,17 +33,20 @@ pub(super) struct ModelsArgs {
 pub(super) enum ModelsCommand {
     /// List the models on this machine and those that can be pulled
     List,
-    /// Bring a model of the catalogue to this machine; goes on where one was cut off
+    /// Download or update a model; resumes an interrupted pull
     Pull {
-        /// Its name in the list
+        /// hf.co/OWNER/REPO, optionally with :QUANT, or a name in the list
         #[arg(value_parser = parse_name)]
         name: ModelName,
+        /// Copy it from this member instead of asking the hub
+        #[arg(long, value_name = "MEMBER")]
+        from: Option<String>,
     },
-    /// Take in a GGUF file of this machine
+    /// Add a GGUF file with its shards and projector, or convert a folder with safetensors
     Import {
-        /// The file
+        /// The file, the first shard, or the folder
         file: PathBuf,
-        /// What to call it [default: as in the catalogue, otherwise as the file]
+        /// Name of the model [default: as in the catalogue, otherwise as the file]
         #[arg(long, value_parser = parse_name)]
         name: Option<ModelName>,
         /// Make a link instead of a copy; the file must not be changed then
@@ -55,7 +61,7 @@ pub(super) enum ModelsCommand {
     },
     /// Remove a model, or what a pull of it left
     Rm {
-        /// Its name in the list
+        /// Name of the model
         #[arg(value_parser = parse_name)]
         name: ModelName,
         /// Also while a process uses it
@@ -65,7 +71,10 @@ pub(super) enum ModelsCommand {
 }
 
 fn parse_name(text: &str) -> Result<ModelName, String> {
-    ModelName::parse(text).map_err(|error| error.to_string())
+    // OWNER/REPO can mean nothing else.
+    let has_host = text.starts_with("hf.co/") || text.starts_with("huggingface.co/");
+    let short = ModelName::parse(&format!("hf.co/{text}")).ok().filter(|_| !has_host);
+    short.map_or_else(|| ModelName::parse(text).map_err(|error| error.to_string()), Ok)
 }
 
 /// Carries out a command.
@@ -87,17 +96,25 @@ pub(super) async fn run(
                 StoreListing { models, free_bytes: store.free_bytes(), pulls: Vec::new() };
             say.answer(&json!(listing), list)
         }
-        ModelsCommand::Pull { name } => {
-            let Some(entry) = catalogue.find(&name) else {
-                return Err(store.unknown(name.as_str(), &catalogue).into());
-            };
+        ModelsCommand::Pull { name, from } => {
+            // Only the node reaches members, and only this process has its own HF_TOKEN.
+            let has_token = std::env::var_os("HF_TOKEN").is_some() && name.hub().is_some();
+            if running(&config.node.data_dir)?.is_some()
+                && (from.is_some() || !has_token && has_members(target).await)
+            {
+                return follow(&name, from, &target.client()?, say).await;
+            }
             let hub = Hub::from_config(&config.inference.models)?;
-            let installed = fetch(entry, &store, &hub, say.is_json, say.errors).await?;
-            say.answer(&to_json(&installed), show::fields)
+            let plan = match from {
+                Some(from) => PullPlan::of_member(&hub, &name, &from).await?,
+                None => PullPlan::resolve(&store, &hub, &catalogue, &name).await?,
+            };
+            let installed = fetch(&plan, &store, &hub, say.is_json, say.errors).await?;
+            show_installed(&config, &installed, say).await
         }
         ModelsCommand::Import { file, name, link } => {
             let installed = import(file, name, link, store, catalogue, say).await?;
-            say.answer(&to_json(&installed), show::fields)
+            show_installed(&config, &installed, say).await
         }
         ModelsCommand::Verify { name } => {
             let stop = StopFlag::default();
@@ -117,6 +134,24 @@ pub(super) async fn run(
     }
 }
 
+async fn has_members(target: &NodeTarget) -> bool {
+    let Ok(client) = target.client() else { return false };
+    let peers = client.get(&["federation", "peers"]).await.unwrap_or_default();
+    peers["peers"].as_array().is_some_and(|peers| !peers.is_empty())
+}
+
+async fn show_installed(
+    config: &Config,
+    installed: &Installed,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let code = say.answer(&to_json(installed), show::fields)?;
+    if !say.is_json {
+        offer_engine(config, &installed.path, false, false, say.errors).await?;
+    }
+    Ok(code)
+}
+
 /// The same of a node that was named.
 async fn ask(
     command: ModelsCommand,
@@ -125,7 +160,7 @@ async fn ask(
 ) -> Result<u8, CliError> {
     match command {
         ModelsCommand::List => say.answer(&client.get(&["models"]).await?, list),
-        ModelsCommand::Pull { name } => follow(&name, client, say).await,
+        ModelsCommand::Pull { name, from } => follow(&name, from, client, say).await,
         ModelsCommand::Import { .. } => {
             let text =
                 "a file is imported on the machine that it is on: run this there, without --url";
@@ -144,8 +179,14 @@ async fn ask(
 }
 
 /// Has a node pull, and watches until it ends. Whoever interrupts that leaves the node to it.
-async fn follow(name: &ModelName, client: &NodeClient, say: &mut Say<'_>) -> Result<u8, CliError> {
-    let mut pulling = client.post(&["models", "pull"], &json!({ "name": name })).await?;
+async fn follow(
+    name: &ModelName,
+    from: Option<String>,
+    client: &NodeClient,
+    say: &mut Say<'_>,
+) -> Result<u8, CliError> {
+    let mut pulling =
+        client.post(&["models", "pull"], &json!({ "name": name, "from": from })).await?;
     let mut display = ProgressDisplay::new(name.as_str(), say.is_json);
     while matches!(pulling["state"].as_str(), Some("queued" | "running")) {
         let number = |key: &str| pulling[key].as_u64().unwrap_or_default();
@@ -154,6 +195,7 @@ async fn follow(name: &ModelName, client: &NodeClient, say: &mut Say<'_>) -> Res
             Some("checking") => PullStage::Checking,
             Some("downloading") => PullStage::Downloading,
             Some("pausing") => PullStage::Pausing,
+            Some("converting") => PullStage::Converting,
             _ => PullStage::Waiting,
         };
         let progress =
@@ -216,7 +258,8 @@ fn to_json(installed: &Installed) -> Value {
 
 /// What is here and what can be.
 fn list(answer: &Value) -> String {
-    let header = ["MODEL", "STATE", "SIZE", "FORMAT", "CONTEXT", "MEMORY", "LICENCE", "ABOUT"];
+    let header =
+        ["MODEL", "STATE", "SIZE", "FORMAT", "CONTEXT", "CAN", "TRIED", "LICENCE", "ABOUT"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     let plain = |value: &Value| show::plain(value);
     for model in answer["models"].as_array().into_iter().flatten() {
@@ -232,14 +275,27 @@ fn list(answer: &Value) -> String {
             state,
             bytes("bytes").map(size).unwrap_or_default(),
             plain(&model["quantization"]),
-            plain(&model["context_length"]),
-            bytes("memory_bytes").map(size).unwrap_or_default(),
+            bytes("context_length")
+                .filter(|tokens| *tokens > 0)
+                .map(|it| it.to_string())
+                .unwrap_or_default(),
+            model["capabilities"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(plain)
+                .collect::<Vec<_>>()
+                .join(","),
+            model["tried"]
+                .as_bool()
+                .map_or("", |is_tried| if is_tried { "yes" } else { "no" })
+                .to_owned(),
             plain(&model["licence"]),
             plain(&model["description"]),
         ]);
     }
     let free = answer["free_bytes"].as_u64().map(|free| format!("{} are free\n", size(free)));
-    table(&rows) + &free.unwrap_or_default()
+    table(&rows) + &free.unwrap_or_default() + "Pull any other model as hf.co/OWNER/REPO[:QUANT]\n"
 }
 
 /// How each was found.
@@ -247,13 +303,12 @@ fn conditions(answer: &Value) -> String {
     let mut text = String::new();
     for found in answer["models"].as_array().into_iter().flatten() {
         let name = show::plain(&found["name"]);
+        let repair = show::plain(&found["repair"]);
         let line = match found["condition"].as_str() {
             Some("ok") => format!("{name}  ok\n"),
-            Some("missing") => {
-                format!("{name}  missing; bring it again: bizra models pull {name}\n")
-            }
+            Some("missing") => format!("{name}  missing; repair it with: {repair}\n"),
             _ => format!(
-                "{name}  damaged: {}; bring it again: bizra models pull {name}\n",
+                "{name}  damaged: {}; repair it with: {repair}\n",
                 show::plain(&found["reason"])
             ),
         };
@@ -292,12 +347,13 @@ mod tests {
     fn a_partial_model_says_how_far_it_is() {
         let answer = json!({ "free_bytes": 1_000_000_000_u64, "models": [{
             "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50,
-            "quantization": "Q4_K_M", "context_length": 8192, "memory_bytes": 400,
+            "quantization": "Q4_K_M", "context_length": 8192, "capabilities": ["tools"], "tried": false,
             "licence": "MIT", "description": "small" }] });
         let expected = "\
-MODEL  STATE        SIZE   FORMAT  CONTEXT  MEMORY  LICENCE  ABOUT
-a      partial 25%  200 B  Q4_K_M  8192     400 B   MIT      small
+MODEL  STATE        SIZE   FORMAT  CONTEXT  CAN    TRIED  LICENCE  ABOUT
+a      partial 25%  200 B  Q4_K_M  8192     tools  no     MIT      small
 1.00 GB are free
+Pull any other model as hf.co/OWNER/REPO[:QUANT]
 ";
         assert_eq!(list(&answer), expected);
     }

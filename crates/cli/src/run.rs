@@ -7,9 +7,11 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use bizra_domain::inference::DEMO_NAME;
+use bizra_domain::inference::route::is_same_model;
+use bizra_domain::model_store::hub::HubReference;
 use bizra_os::program::{bound_to_this_thread, find_sibling};
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{bring_model, is_in_catalogue};
+use bizra_terminal::fetch::{bring_model, is_pullable};
 use bizra_terminal::printable;
 use clap::Args;
 use rustix::process::{Pid, Signal, kill_process};
@@ -29,7 +31,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// What `bizra run` takes.
 #[derive(Debug, Args)]
 pub(super) struct RunArgs {
-    /// Name of a model, or a GGUF file; one that is not here is fetched if you agree [default: the
+    /// Name of a model, hf.co/OWNER/REPO, or a GGUF file; one that is not here is fetched if you agree [default: the
     /// node's]
     model: Option<String>,
     /// Instructions that go before the conversation
@@ -55,7 +57,8 @@ pub(super) async fn run(
         && target.url.is_none()
         && let Some(model) = &args.model
         // Others are the node's own, or those of a model server.
-        && is_in_catalogue(&target.config()?, model)?
+        && is_pullable(&target.config()?, model)?
+        && !is_served(&target.client()?, model).await
     {
         bring(model, target, args.yes).await?;
     }
@@ -70,6 +73,7 @@ pub(super) async fn run(
     };
     // A node that was started for this has the model as its default.
     let model = args.model.filter(|_| is_there).unwrap_or_else(|| "auto".to_owned());
+    let model = HubReference::parse(&model).map_or_else(|| model.clone(), |it| it.to_string());
     let client = match target.url {
         Some(_) => target.client()?,
         None => NodeTarget { data_dir: Some(data_dir), ..target.clone() }.client()?,
@@ -78,7 +82,7 @@ pub(super) async fn run(
         writeln!(
             say.errors,
             "There is no model here but the built-in demo, which knows nothing: its answers make no sense.\n\
-             For a real one: bizra run qwen2.5-0.5b-instruct. bizra models list shows others."
+             For a real one: bizra run smollm2-135m-instruct. bizra doctor recommends one for this machine."
         )?;
     }
     let mut messages = Vec::new();
@@ -257,6 +261,16 @@ impl Drop for StartedNode {
         }
         let _ = self.0.wait();
     }
+}
+
+/// Whether a backend of the node has a model of this name already.
+async fn is_served(client: &NodeClient, name: &str) -> bool {
+    let listed = client.get(&["inference", "models"]).await.unwrap_or_default();
+    let mut models = listed["models"].as_array().into_iter().flatten();
+    models.any(|model| {
+        model["available"] == true
+            && is_same_model(model["name"].as_str().unwrap_or_default(), name)
+    })
 }
 
 #[cfg(test)]

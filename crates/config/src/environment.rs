@@ -10,14 +10,13 @@ const PREFIX: &str = "BIZRA_";
 /// What stands between section and key, and marks a variable as configuration.
 const SEPARATOR: &str = "__";
 /// Variables under another name, least specific first; `BIZRA_SECTION__KEY` goes before them.
-const ALIASES: [(&str, &str); 11] = [
+const ALIASES: [(&str, &str); 10] = [
     ("BIZRA_DATA_DIR", "node.data_dir"),
     ("BIZRA_PASSPHRASE_FILE", "node.passphrase_file"),
     ("OLLAMA_HOST", "inference.ollama.url"),
     ("HF_ENDPOINT", "inference.models.endpoint"),
     ("HF_TOKEN", "inference.models.token"),
     ("HF_HUB_OFFLINE", "inference.models.offline"),
-    ("PIP_INDEX_URL", "inference.models.python_index"),
     ("RUST_LOG", "log.filter"),
     ("OTEL_EXPORTER_OTLP_ENDPOINT", "telemetry.endpoint"),
     ("OTEL_TRACES_SAMPLER_ARG", "telemetry.sampling_ratio"),

@@ -35,7 +35,7 @@ pub use embedding::EmbeddingConfig;
 pub use http::{HttpConfig, RateConfig};
 pub use hunter::HunterConfig;
 pub use load::{ConfigError, Flags, ValueSource, ValueSources};
-pub use models::{ModelsConfig, PYTHON_INDEX, Secret};
+pub use models::{KvCacheType, ModelSettings, ModelsConfig, Secret};
 pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
 pub use routing::{BreakerConfig, PoolConfig, QueueConfig, RetryConfig};
@@ -367,7 +367,7 @@ impl Default for InferenceConfig {
 }
 
 /// `[inference.edge]`
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EdgeConfig {
     /// The GGUF file for requests that name no model; `None` (written as an empty string) is the
@@ -378,7 +378,7 @@ pub struct EdgeConfig {
     pub models: Vec<PathBuf>,
     /// What computes with them.
     pub engine: Engine,
-    /// llama.cpp's server; `None` (written as an empty string) is `llama-server` in the `PATH`.
+    /// llama.cpp's server; `None` (written as an empty string) is the installed one, or `llama-server` in the `PATH`.
     #[serde(with = "empty_is_none")]
     pub llama_server: Option<PathBuf>,
     /// Bytes that loaded models may take together, with their context; 0 is most of what is free.
@@ -390,6 +390,27 @@ pub struct EdgeConfig {
     pub threads: usize,
     /// How llama.cpp guesses ahead.
     pub speculation: Speculation,
+    /// Seconds after which an idle model is unloaded; negative is never.
+    pub idle_seconds: i64,
+    /// Settings of single models.
+    pub model_settings: Vec<ModelSettings>,
+}
+
+impl Default for EdgeConfig {
+    fn default() -> Self {
+        Self {
+            model: None,
+            models: Vec::new(),
+            engine: Engine::default(),
+            llama_server: None,
+            memory_bytes: 0,
+            parallel: 0,
+            threads: 0,
+            speculation: Speculation::default(),
+            idle_seconds: 300,
+            model_settings: Vec::new(),
+        }
+    }
 }
 
 /// Speculative decoding: the engine guesses the next tokens, and the model checks them all in one pass.
@@ -409,7 +430,7 @@ pub enum Speculation {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Engine {
-    /// llama.cpp's server if there is one, otherwise the built-in engine.
+    /// llama.cpp's server if there is one, except where the built-in engine was measured to be faster.
     #[default]
     Auto,
     /// The node's own program, in a process for each model.
@@ -504,6 +525,8 @@ pub struct GossipConfig {
     pub check_percent: u32,
     /// The least time between two checkpoints of the log that a founded federation is asked to witness.
     pub witness_seconds: u64,
+    /// Whether members may copy the files of installed models.
+    pub share_model_files: bool,
 }
 
 impl GossipConfig {
@@ -529,6 +552,7 @@ impl Default for GossipConfig {
             mdns: true,
             check_percent: 5,
             witness_seconds: 60,
+            share_model_files: false,
         }
     }
 }

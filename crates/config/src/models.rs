@@ -5,9 +5,6 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// The official package index of Python.
-pub const PYTHON_INDEX: &str = "https://pypi.org/simple";
-
 /// Models that are brought to this machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -19,9 +16,11 @@ pub struct ModelsConfig {
     pub endpoint: String,
     /// The hub's token, for models whose licence asks for one; empty is none.
     pub token: Secret,
-    /// Python's package index, which has some models as well: an https address, or http on this
-    /// machine. It may hold a user's name and password.
-    pub python_index: Secret,
+    /// The list of llama.cpp's releases, in the format of GitHub's API: an https address, or http on this machine.
+    pub engine_releases: String,
+    /// No longer used. Accepted so that older files still load.
+    #[serde(skip_serializing)]
+    pub python_index: Option<Secret>,
     /// Whether nothing is fetched.
     pub offline: bool,
 }
@@ -32,8 +31,67 @@ impl Default for ModelsConfig {
             catalogue: None,
             endpoint: "https://huggingface.co".to_owned(),
             token: Secret::default(),
-            python_index: Secret(PYTHON_INDEX.to_owned()),
+            engine_releases: "https://api.github.com/repos/ggml-org/llama.cpp/releases?per_page=10"
+                .to_owned(),
+            python_index: None,
             offline: false,
+        }
+    }
+}
+
+/// `[[inference.edge.model_settings]]`: overrides for one model. Whatever is left out keeps its default.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ModelSettings {
+    /// Any name of the model.
+    pub name: String,
+    /// Tokens of context, which all running requests share; 256 to 2^24.
+    pub context: Option<usize>,
+    /// Number format of the KV cache in llama.cpp.
+    pub kv_cache_type: Option<KvCacheType>,
+    /// Threads that compute, 1 to 1,024.
+    pub threads: Option<usize>,
+    /// As `inference.edge.idle_seconds`.
+    pub idle_seconds: Option<i64>,
+    /// Further arguments of `llama-server`.
+    pub engine_args: Vec<String>,
+    /// Default temperature, 0 to 2. A request's own sampling parameters take precedence.
+    pub temperature: Option<f64>,
+    /// Default `top_k`; 0 is all tokens.
+    pub top_k: Option<u32>,
+    /// Default `top_p`, 0 to 1.
+    pub top_p: Option<f64>,
+    /// Default `min_p`, 0 to 1.
+    pub min_p: Option<f64>,
+    /// Default repetition penalty, 0.1 to 10.
+    pub repeat_penalty: Option<f64>,
+    /// Default presence penalty, -2 to 2.
+    pub presence_penalty: Option<f64>,
+}
+
+// Validation refuses NaN.
+impl Eq for ModelSettings {}
+
+/// Number format of keys and values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KvCacheType {
+    /// 16-bit floats.
+    #[default]
+    F16,
+    /// About half the size, with little loss.
+    Q8_0,
+    /// About a quarter of the size.
+    Q4_0,
+}
+
+impl KvCacheType {
+    /// llama.cpp's name, and the bytes of 32 numbers.
+    pub const fn layout(self) -> (&'static str, u64) {
+        match self {
+            Self::F16 => ("f16", 64),
+            Self::Q8_0 => ("q8_0", 34),
+            Self::Q4_0 => ("q4_0", 18),
         }
     }
 }

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use bizra_domain::gossip::roster::is_member_id;
+use bizra_domain::inference::request::REPEAT_PENALTY;
 use ipnet::IpNet;
 
-use super::{Config, ModelServerConfig};
+use super::{Config, ModelServerConfig, ModelSettings};
 
 /// A value that may not be: its key and why.
 #[derive(Debug, PartialEq, Eq)]
@@ -202,6 +203,12 @@ fn inference(config: &Config) -> Result<(), Bad> {
     within("inference.max_tokens_default", inference.max_tokens_default, default_range)?;
     within("inference.edge.parallel", inference.edge.parallel, 0..=256)?;
     within("inference.edge.threads", inference.edge.threads, 0..=1024)?;
+    inference
+        .edge
+        .model_settings
+        .iter()
+        .enumerate()
+        .try_for_each(|(at, it)| model_settings(at, it))?;
     pace("inference.ollama", &inference.ollama.first())?;
     within("inference.pool.first_token_ms", inference.pool.first_token_ms, 100..=86_400_000)?;
     if let Some(id) = inference.pool.members.iter().find(|it| *it != "*" && !is_member_id(it)) {
@@ -237,6 +244,60 @@ fn inference(config: &Config) -> Result<(), Bad> {
     within("inference.edge.memory_bytes", inference.edge.memory_bytes, 0..=1 << 50)?;
     servers("inference.ollama.servers", &inference.ollama.servers)?;
     servers("inference.openai", &inference.openai)
+}
+
+/// Arguments of `llama-server` by which the node reaches, schedules and identifies a model.
+const RESERVED_ARGS: [&str; 16] = [
+    "-m",
+    "--model",
+    "-hf",
+    "--hf-repo",
+    "--host",
+    "--port",
+    "--api-key",
+    "-c",
+    "--ctx-size",
+    "-np",
+    "--parallel",
+    "--lora",
+    "--lora-scaled",
+    "--control-vector",
+    "--no-kv-unified",
+    "--no-slots",
+];
+
+fn model_settings(index: usize, settings: &ModelSettings) -> Result<(), Bad> {
+    let key = |name: &str| format!("inference.edge.model_settings[{index}].{name}");
+    if settings.name.is_empty() {
+        return Err(bad(key("name"), "is missing; name the model as bizra models list does"));
+    }
+    for (name, value, range) in
+        [("context", settings.context, 256..=1 << 24), ("threads", settings.threads, 1..=1024)]
+    {
+        value.map_or(Ok(()), |value| within(key(name), value, range))?;
+    }
+    for (name, value, range) in [
+        ("temperature", settings.temperature, 0.0..=2.0),
+        ("top_p", settings.top_p, 0.0..=1.0),
+        ("min_p", settings.min_p, 0.0..=1.0),
+        ("repeat_penalty", settings.repeat_penalty, REPEAT_PENALTY),
+        ("presence_penalty", settings.presence_penalty, -2.0..=2.0),
+    ] {
+        value.map_or(Ok(()), |value| within(key(name), value, range))?;
+    }
+    match settings
+        .engine_args
+        .iter()
+        .find(|it| RESERVED_ARGS.contains(&it.replace('_', "-").as_str()))
+    {
+        Some(reserved) => Err(bad(
+            key("engine_args"),
+            format!(
+                "may not have {reserved}: the node sets the context, the slots, the address and the weights, which its proofs name"
+            ),
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Most files in `inference.edge.models`.

@@ -79,6 +79,11 @@ const PROCESSORS_MAX: f64 = 8.0;
 /// Tokens a second below which people wait for each word.
 const TOKENS_PER_SECOND_MIN: f64 = 5.0;
 
+/// File size of a model of so many weights, in four bits.
+pub fn weights_bytes(weights: u64) -> u64 {
+    (weights / 100).saturating_mul(WEIGHT_PERCENT)
+}
+
 /// Memory that a model of so many weights takes, in four bits, with a full context.
 pub fn needed_bytes(weights: u64) -> u64 {
     (weights / 100).saturating_mul(WEIGHT_PERCENT + CACHE_PERCENT).saturating_add(NODE_BYTES)

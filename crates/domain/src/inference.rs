@@ -12,6 +12,7 @@ pub mod fit;
 pub mod image;
 pub mod kv_cache;
 pub mod logprobs;
+pub mod memory;
 pub mod recorded;
 pub mod request;
 pub mod resident;
@@ -19,6 +20,7 @@ pub mod retry;
 pub mod route;
 pub mod schema;
 pub mod share;
+pub mod task;
 pub mod tools;
 
 mod error;
@@ -38,6 +40,7 @@ use crate::inference::conversation::{ChatTurn, Form, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsUse, TokenLogprobs};
 use crate::inference::route::Complexity;
+use crate::inference::task::Vector;
 use crate::inference::tools::{AnswerFormat, ToolCall, ToolUse};
 
 /// Where a model runs.
@@ -155,6 +158,43 @@ impl Sampling {
     }
 }
 
+/// Time for which an idle model stays loaded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeepAlive {
+    /// So many milliseconds; 0 unloads it as soon as no request uses it.
+    For(u64),
+    /// Until another model needs the memory.
+    Forever,
+}
+
+impl KeepAlive {
+    /// Ollama's convention: a negative number is forever. So is more than ten years.
+    pub fn of_seconds(seconds: f64) -> Self {
+        if (0.0..3.2e8).contains(&seconds) {
+            Self::For((seconds * 1e3).ceil() as u64)
+        } else {
+            Self::Forever
+        }
+    }
+
+    /// The inverse of [`Self::of_seconds`].
+    pub fn seconds(self) -> f64 {
+        match self {
+            Self::For(ms) => ms as f64 / 1e3,
+            Self::Forever => -1.0,
+        }
+    }
+}
+
+/// A client's wishes for how a model is run. They do not change the answer, and are not sent to members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LoadOptions {
+    /// Ollama's `keep_alive`.
+    pub keep_alive: Option<KeepAlive>,
+    /// Ollama's `num_ctx`: the least context, in tokens, that an Ollama backend is asked for.
+    pub context_tokens: Option<usize>,
+}
+
 /// One of [`request::EFFORTS`].
 pub type Effort = &'static str;
 
@@ -163,7 +203,13 @@ pub type Effort = &'static str;
 pub struct InferenceRequest {
     /// What to answer, or to continue.
     pub prompt: String,
-    /// Who says it. A prompt of the assistant is the beginning of the answer, which continues it.
+    /// The text after the gap; only of [`Form::Infill`].
+    #[serde(default)]
+    pub suffix: Option<String>,
+    /// Wishes for how the model is run.
+    #[serde(skip)]
+    pub load: LoadOptions,
+    /// Who says the prompt. A prompt of the assistant is the beginning of the answer, which continues it.
     pub prompt_role: Role,
     /// The call whose result the prompt is; only of a [`Role::Tool`].
     pub call_id: Option<String>,
@@ -251,6 +297,10 @@ pub struct Generated {
     /// How likely the tokens of the text were, after those of the prompt if they were wanted too. Empty
     /// unless they were asked for, and for a call.
     pub logprobs: Vec<TokenLogprobs>,
+    /// Results of a [`task::Task`], one per input; empty for text.
+    pub vectors: Vec<Vector>,
+    /// The sampling parameters that were used, if the model's settings added to those of the request.
+    pub sampling: Option<Box<Sampling>>,
     /// The model's name.
     pub model: String,
     /// What identifies the model's bytes, as the backend reports it (`blake3:` and hex for edge).
@@ -296,6 +346,9 @@ impl Generated {
     /// # Errors
     /// Where it departs from it.
     pub fn keeps_form(&self, request: &InferenceRequest) -> Result<(), String> {
+        if let Some(task) = task::Task::of(request) {
+            return task.check(&self.vectors);
+        }
         if self.finish_reason != FinishReason::Stop {
             return Ok(());
         }
@@ -364,14 +417,51 @@ pub struct ModelInfo {
     pub calls_tools: bool,
     /// Whether it can be shown pictures, as far as its backend tells.
     pub reads_images: bool,
-    /// Whether it answers typed questions ([`conversation::Form::Decision`]), as far as its backend tells.
-    pub decides: bool,
+    /// The forms of request that it serves, as far as its backend tells.
+    pub forms: Vec<Form>,
+    /// Size and lifetime in memory.
+    pub footprint: Footprint,
     /// Whether it is the demo, which answers only where no other model can.
     pub is_demo: bool,
     /// When it was last seen, as milliseconds since the Unix epoch.
     pub last_seen_ms: u64,
     /// What an operator should know, for instance that it is a demo.
     pub note: Option<String>,
+}
+
+impl ModelInfo {
+    /// Whether it only embeds or reranks, so that no prompt can go to it.
+    pub fn is_encoder(&self) -> bool {
+        !self.forms.is_empty() && self.forms.iter().all(|form| form.is_task())
+    }
+
+    /// Its abilities in the words of Ollama's `/api/show`, and `rerank`.
+    pub fn capabilities(&self) -> Vec<&'static str> {
+        let has = |form| self.forms.contains(&form);
+        let all = [
+            ("completion", has(Form::Chat)),
+            ("tools", self.calls_tools && has(Form::Chat)),
+            ("vision", self.reads_images && has(Form::Chat)),
+            ("insert", has(Form::Infill)),
+            ("embedding", has(Form::Embedding)),
+            ("rerank", has(Form::Rerank)),
+            ("decision", has(Form::Decision)),
+        ];
+        all.into_iter().filter(|(_, has)| *has).map(|(word, _)| word).collect()
+    }
+}
+
+/// The memory that a model takes. 0 is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Footprint {
+    /// Bytes of its files.
+    pub file_bytes: u64,
+    /// Estimated bytes of weights and KV cache when it is loaded.
+    pub bytes: u64,
+    /// The part of them on a GPU.
+    pub gpu_bytes: u64,
+    /// Time of unloading unless it is used again, in Unix milliseconds.
+    pub expires_ms: Option<u64>,
 }
 
 /// How one attempt at a backend ended: one line of `attempts`.
@@ -451,6 +541,8 @@ mod tests {
             stop_sequence: None,
             calls: calls.iter().map(call).collect(),
             logprobs: Vec::new(),
+            vectors: Vec::new(),
+            sampling: None,
             model: String::new(),
             model_digest: None,
             prompt_tokens: 1,

@@ -5,6 +5,7 @@
 pub mod chain;
 pub mod consensus;
 pub mod embedding;
+pub mod engine_build;
 pub mod fault;
 pub mod federation;
 pub mod gossip;

@@ -4,6 +4,7 @@
 //! for, whoever sent it. Names only point to digests.
 
 pub mod catalogue;
+pub mod hub;
 pub mod index;
 pub mod listing;
 pub mod pulls;
@@ -16,38 +17,56 @@ use bizra_proof::bytes::HexError;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
+use crate::model_store::hub::HubReference;
+
 /// Characters of a name.
 const NAME_CHARS_MAX: usize = 64;
 
 /// The largest model file, in bytes: 1 TiB, more than any dense model of today at full precision.
 pub const BYTES_MAX: u64 = 1 << 40;
 
-/// Why a text names no model.
+/// An invalid model name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} names no model: a name has 1 to {NAME_CHARS_MAX} of a-z, 0-9, '.', '_' and '-' and begins \
-     with a letter or a digit"
+    "{0:?} names no model: a name is hf.co/OWNER/REPO[:QUANT], or has 1 to {NAME_CHARS_MAX} of a-z, 0-9, '.', '_', '-' and ':' and begins with a letter or a digit"
 )]
 pub struct NameError(String);
 
-/// What a model is called: safe as a part of a path and of a URL.
+/// A short name in lower case, or a repository of the hub as `hf.co/OWNER/REPO[:QUANT]`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, ToSchema)]
-#[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,63}$", example = "qwen2.5-0.5b-instruct")]
+#[schema(
+    pattern = "^([a-z0-9][a-z0-9._:-]{0,63}|hf\\.co/[A-Za-z0-9][A-Za-z0-9._-]{0,95}/[A-Za-z0-9][A-Za-z0-9._-]{0,95}(:[A-Za-z0-9][A-Za-z0-9._-]{0,95})?)$",
+    example = "smollm2-135m-instruct"
+)]
 pub struct ModelName(String);
 
 impl ModelName {
-    /// Reads a name; its letters may be written in any case.
+    /// Parses a name in any case, without Ollama's tag `:latest`.
     ///
     /// # Errors
     /// For any other text.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        let name = text.to_ascii_lowercase();
+        let bare = text.strip_suffix(":latest").unwrap_or(text);
+        if let Some(reference) = HubReference::parse(bare) {
+            return Ok(Self(reference.to_string()));
+        }
+        let name = bare.to_ascii_lowercase();
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let is_name = (1..=NAME_CHARS_MAX).contains(&name.len())
             && name.bytes().next().is_some_and(is_plain)
-            && name.bytes().all(|byte| is_plain(byte) || b"._-".contains(&byte));
+            && name.bytes().all(|byte| is_plain(byte) || b"._-:".contains(&byte));
         let shown = || text.chars().take(NAME_CHARS_MAX).collect();
         if is_name { Ok(Self(name)) } else { Err(NameError(shown())) }
+    }
+
+    /// The repository, if this is a name on the hub.
+    pub fn hub(&self) -> Option<HubReference<'_>> {
+        HubReference::parse(&self.0)
+    }
+
+    /// Whether both name one model. The hub ignores case, but mirrors need the publisher's spelling, so it is kept.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.0.eq_ignore_ascii_case(&other.0)
     }
 
     /// The name for a file that is brought in without one: its own, without `.gguf`, in lower case,
@@ -57,8 +76,7 @@ impl ModelName {
     /// When nothing is left that can be a name.
     pub fn of_file(file_name: &str) -> Result<Self, NameError> {
         let lower = file_name.to_ascii_lowercase();
-        let stem = lower.strip_suffix(".gguf").unwrap_or(&lower);
-        let plain: String = stem
+        let plain: String = file_stem(&lower)
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' })
             .take(NAME_CHARS_MAX)
@@ -88,6 +106,48 @@ impl<'de> Deserialize<'de> for ModelName {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         Self::parse(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
     }
+}
+
+/// Most shards of one model; the largest published ones have a few dozen.
+pub const SHARDS_MAX: usize = 256;
+
+/// A file name of the form `STEM-00002-of-00003.gguf`, as `llama-gguf-split` writes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shard<'n> {
+    /// The name before the numbers.
+    pub stem: &'n str,
+    /// Position, 1 to `count`.
+    pub number: usize,
+    /// Shards of the model, 1 to [`SHARDS_MAX`].
+    pub count: usize,
+}
+
+impl<'n> Shard<'n> {
+    /// Parses a file name or path; `None` for a model in one file.
+    pub fn parse(name: &'n str) -> Option<Self> {
+        let digits = |text: &str| {
+            let is_number = text.len() == 5 && text.bytes().all(|byte| byte.is_ascii_digit());
+            text.parse().ok().filter(|_| is_number)
+        };
+        let (rest, count) = name.strip_suffix(".gguf")?.rsplit_once("-of-")?;
+        let (stem, number) = rest.rsplit_once('-')?;
+        let (number, count) = (digits(number)?, digits(count)?);
+        ((1..=count).contains(&number) && count <= SHARDS_MAX).then_some(Self {
+            stem,
+            number,
+            count,
+        })
+    }
+
+    /// Names of all shards of the model, in order.
+    pub fn names(self) -> impl Iterator<Item = String> {
+        (1..=self.count).map(move |it| format!("{}-{it:05}-of-{:05}.gguf", self.stem, self.count))
+    }
+}
+
+/// The name of a model file without `.gguf` and shard numbers.
+pub fn file_stem(name: &str) -> &str {
+    Shard::parse(name).map_or(name.strip_suffix(".gguf").unwrap_or(name), |shard| shard.stem)
 }
 
 /// The SHA-256 of a file. Its text form is 64 lower-case hex digits.
@@ -144,6 +204,15 @@ impl<'de> Deserialize<'de> for Sha256 {
     }
 }
 
+/// A file by its content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Blob {
+    /// Digest of all bytes.
+    pub sha256: Sha256,
+    /// Size in bytes.
+    pub bytes: u64,
+}
+
 /// How far a model is on its way to this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -154,6 +223,10 @@ pub enum Presence {
     Installed,
     /// Named as installed, but its file is gone or has another size.
     Missing,
+    /// Installed, but its content has changed. It is refused until it is pulled again.
+    Damaged,
+    /// In the cache of Ollama, LM Studio or the hub's library; a pull links it without a copy.
+    Cached,
     /// A part of it is here; a pull goes on from there.
     Partial,
     /// In the catalogue only.
@@ -167,6 +240,8 @@ impl Presence {
             Self::Loaded => "loaded",
             Self::Installed => "installed",
             Self::Missing => "missing",
+            Self::Damaged => "damaged",
+            Self::Cached => "cached",
             Self::Partial => "partial",
             Self::Available => "available",
         }
@@ -188,6 +263,8 @@ pub enum PullStage {
     Pausing,
     /// A file of this machine is copied.
     Copying,
+    /// Safetensors are converted to GGUF.
+    Converting,
     /// Installed files are hashed again.
     Verifying,
 }
@@ -215,8 +292,9 @@ impl PullProgress {
 /// There is not enough room on the disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{needed} bytes more are needed on the disk and {floor} stay free (store.free_bytes_min), but \
-     only {free} are free"
+    "the disk is too full: {} MB more are needed and {} MB stay free (store.free_bytes_min), but only {} MB are free; \
+     remove a model with bizra models rm, or choose a smaller quantization",
+    needed.div_ceil(1_000_000), floor / 1_000_000, free / 1_000_000
 )]
 pub struct DiskFull {
     /// Bytes that are still to be written.
@@ -250,8 +328,22 @@ mod tests {
         }
         assert_eq!(ModelName::parse("SmolLM2").unwrap().as_str(), "smollm2");
         let long = "x".repeat(65);
-        for text in ["", ".", "..", "../x", "a/b", "-a", "_a", "a b", "a\0", "a\n", "\u{e9}", &long]
-        {
+        for text in [
+            "",
+            ".",
+            "..",
+            "../x",
+            "a/b",
+            "hf.co/a/../b",
+            "hf.co/a",
+            "-a",
+            "_a",
+            "a b",
+            "a\0",
+            "a\n",
+            "\u{e9}",
+            &long,
+        ] {
             assert!(ModelName::parse(text).is_err(), "{text:?}");
         }
         let error = ModelName::parse(&"/".repeat(1000)).unwrap_err();
@@ -264,6 +356,7 @@ mod tests {
             ("Qwen2.5-0.5B-Instruct-Q4_K_M.gguf", "qwen2.5-0.5b-instruct-q4_k_m"),
             ("My Model (1).GGUF", "my-model--1"),
             ("model", "model"),
+            ("Big-Q8_0-00001-of-00003.gguf", "big-q8_0"),
             ("caf\u{e9}.gguf", "caf"),
         ] {
             assert_eq!(ModelName::of_file(file).unwrap().as_str(), name, "{file}");

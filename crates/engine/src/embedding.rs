@@ -1,30 +1,51 @@
-//! Embedding models in this process: sentence encoders of the BERT family, such as all-MiniLM-L6-v2, from
-//! a folder as they are published.
+//! Encoders of the BERT family: embedding models such as all-MiniLM-L6-v2, and cross-encoders for rerank.
 //!
-//! A text is cut into the pieces that its model knows, at most 256 of them; what comes after is not seen.
-//! The vector is the mean of what the network says of all pieces, made one long.
+//! They load from a folder as published on the hub, or from a GGUF file that [`convert`](crate::convert) wrote.
 
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bizra_domain::embedding::{Embed, EmbedError, EmbedderId, bounded, unit};
+use bizra_domain::inference::BackendError;
+use bizra_domain::inference::answer::AnswerEnd;
+use bizra_domain::inference::task::{Task, Vector};
 use bizra_domain::name::is_plain;
+use candle_core::Device;
+use candle_core::quantized::gguf_file::TensorInfo;
 use serde::Deserialize;
-use tokenizers::{Tokenizer, TruncationParams};
+use tokenizers::{Encoding, PostProcessor, Tokenizer, TruncationDirection, TruncationParams};
 
-use crate::embedding::bert::{Bert, BertShape};
+use crate::embedding::bert::{Bert, BertShape, Pooling};
+use crate::files::{Content, ENCODER_FILES};
+use crate::gguf::Value;
+use crate::metadata::{Metadata, required};
+use crate::threads::threads;
 
 mod bert;
-mod tokenizer_file;
+pub(crate) mod tokenizer_file;
+
+pub(crate) use bert::gguf_name;
 
 /// Raised whenever this code gives some text another vector.
 const VERSION: u32 = 1;
 
-/// Pieces of a text that are looked at, with the marks of its beginning and end: what all-MiniLM-L6-v2
-/// was trained for.
+/// Tokens that an encoder in a folder reads, special tokens included: what all-MiniLM-L6-v2 was trained for.
 pub const PIECES_MAX: usize = 256;
+
+/// Values of `bert.pooling_type`, llama.cpp's `llama_pooling_type`.
+pub(crate) const POOLING_MEAN: usize = 1;
+pub(crate) const POOLING_CLS: usize = 2;
+pub(crate) const POOLING_RANK: usize = 4;
+
+/// The GGUF key for a whole `tokenizer.json`.
+pub(crate) const TOKENIZER_KEY: &str = "tokenizer.huggingface.json";
+
+/// Tokens of the inputs that pass the network together. More no longer fit the processor's cache.
+const BATCH_TOKENS: usize = 256;
 
 /// Bytes of a small file, of the pieces, and of the weights: several times those of the largest encoders
 /// that compute on a processor in a time that somebody waits.
@@ -51,11 +72,177 @@ pub struct ModelError {
     problem: String,
 }
 
-/// An embedding model.
+/// Whether the built-in engine runs a GGUF file as an encoder. Other converters keep too little of the tokenizer.
+pub(crate) fn is_encoder(metadata: Metadata<'_>) -> bool {
+    metadata.text("general.architecture") == Ok(Some("bert"))
+        && metadata.0.contains_key(TOKENIZER_KEY)
+}
+
+/// A loaded embedding or rerank model.
+pub(crate) struct Encoder {
+    tokenizer: Tokenizer,
+    /// The same, which cuts inputs to the context.
+    truncating: Tokenizer,
+    context: usize,
+    network: Bert,
+}
+
+impl Encoder {
+    /// Loads a GGUF file for which [`is_encoder`] holds.
+    pub(crate) fn from_gguf(content: &Content<'_>) -> Result<Self, String> {
+        let header = content.header().map_err(|error| error.to_string())?;
+        let metadata = Metadata(&header.metadata);
+
+        let (mut reader, mut tensors) = (content.reader(), HashMap::new());
+        for (name, entry) in &header.tensors {
+            let info = TensorInfo {
+                ggml_dtype: entry.format,
+                shape: entry.dimensions.clone().into(),
+                offset: entry.offset,
+            };
+            let tensor = info
+                .read(&mut reader, header.data_offset, &Device::Cpu)
+                .and_then(|it| it.dequantize(&Device::Cpu));
+            tensors
+                .insert(name.clone(), tensor.map_err(|error| format!("tensor {name}: {error}"))?);
+        }
+        let tokenizer = metadata.text(TOKENIZER_KEY).map_err(|error| error.to_string())?;
+        let shape = shape(metadata)?;
+        Self::new(&shape, shape.positions, tokenizer.unwrap_or_default().as_bytes(), tensors)
+    }
+
+    /// Loads a folder with [`ENCODER_FILES`].
+    pub(crate) fn from_folder(folder: &Path) -> Result<Self, String> {
+        let shape = shape(Metadata(&folder_shape(folder)?))
+            .map_err(|error| format!("config.json: {error}"))?;
+        let tokenizer = read_file(folder, "tokenizer.json", PIECES_BYTES_MAX)?;
+        let weights = read_file(folder, "model.safetensors", WEIGHTS_BYTES_MAX)?;
+        let tensors = candle_core::safetensors::load_buffer(&weights, &Device::Cpu);
+        let tensors = tensors.map_err(|error| format!("model.safetensors: {error}"))?;
+        let tensors =
+            tensors.into_iter().filter_map(|(name, tensor)| Some((gguf_name(&name)?, tensor)));
+        Self::new(&shape, PIECES_MAX.min(shape.positions), &tokenizer, tensors.collect())
+    }
+
+    /// The GGUF metadata that would describe the model in `folder`.
+    pub(crate) fn folder_metadata(folder: &Path) -> Result<BTreeMap<String, Value>, String> {
+        let mut metadata = folder_shape(folder)?;
+        let context = Self::check(Metadata(&metadata))?.min(PIECES_MAX);
+        metadata.insert("bert.context_length".to_owned(), context.into());
+        metadata.insert("general.name".to_owned(), label(folder).as_str().into());
+        Ok(metadata)
+    }
+
+    /// Checks the hyperparameters, and returns the context length in tokens.
+    pub(crate) fn check(metadata: Metadata<'_>) -> Result<usize, String> {
+        shape(metadata).map(|shape| shape.positions)
+    }
+
+    fn new(
+        shape: &BertShape,
+        context: usize,
+        tokenizer: &[u8],
+        tensors: HashMap<String, candle_core::Tensor>,
+    ) -> Result<Self, String> {
+        let invalid = |error: &dyn fmt::Display| format!("tokenizer.json: {error}");
+        let mut tokenizer = tokenizer_file::read(tokenizer).map_err(|error| invalid(&error))?;
+        let known = tokenizer.get_vocab_size(true);
+        if known > shape.pieces {
+            return Err(invalid(&format!("it has {known} pieces, the model {}", shape.pieces)));
+        }
+        tokenizer.with_padding(None).with_truncation(None).map_err(|error| invalid(&error))?;
+        let mut truncating = tokenizer.clone();
+        let cut = TruncationParams { max_length: context, ..TruncationParams::default() };
+        truncating.with_truncation(Some(cut)).map_err(|error| invalid(&error))?;
+        let network =
+            Bert::new(tensors, shape).map_err(|error| format!("model.safetensors: {error}"))?;
+        Ok(Self { tokenizer, truncating, context, network })
+    }
+
+    /// Computes a task on all threads, until `should_stop`. Embeddings are L2-normalized; scores are raw logits.
+    pub(crate) fn run(
+        &self,
+        task: &Task,
+        should_stop: &(dyn Fn() -> bool + Sync),
+    ) -> Result<AnswerEnd, BackendError> {
+        let failed = |error: &dyn fmt::Display| BackendError::Failed {
+            backend: "edge".to_owned(),
+            reason: error.to_string(),
+        };
+        // Each text is cut by itself first: the tokenizer would build every pair of what overflows.
+        let encode = |text: &str| {
+            let mut encoding =
+                self.tokenizer.encode_fast(text, false).map_err(|error| failed(&error))?;
+            let tokens = encoding.len();
+            encoding.truncate(self.context, 0, TruncationDirection::Right);
+            encoding.take_overflowing();
+            Ok((encoding, tokens))
+        };
+        let query = task.query.as_deref().map(encode).transpose()?;
+        let markers =
+            self.tokenizer.get_post_processor().map_or(0, |it| it.added_tokens(query.is_some()));
+        let (mut encodings, mut is_truncated) = (Vec::new(), false);
+        for text in &task.inputs {
+            if should_stop() {
+                return Err(BackendError::Cancelled);
+            }
+            let (text, tokens) = encode(text)?;
+            let tokens = tokens + markers + query.as_ref().map_or(0, |(_, tokens)| *tokens);
+            if tokens > self.context && !task.truncate {
+                return Err(BackendError::TooLong { tokens, context: self.context });
+            }
+            is_truncated |= tokens > self.context;
+            let joined = match &query {
+                Some((query, _)) => self.truncating.post_process(query.clone(), Some(text), true),
+                None => self.truncating.post_process(text, None, true),
+            };
+            let mut encoding = joined.map_err(|error| failed(&error))?;
+            encoding.take_overflowing();
+            encodings.push(encoding);
+        }
+        let tokens: usize = encodings.iter().map(Encoding::len).sum();
+        let mut filled = encodings[0].len();
+        let batch_tokens = BATCH_TOKENS.min(tokens.div_ceil(threads()));
+        let batches: Vec<_> = encodings
+            .chunk_by(|_, next| {
+                let fits = filled < batch_tokens;
+                filled = next.len() + if fits { filled } else { 0 };
+                fits
+            })
+            .collect();
+        // Only candle's matrix products use several threads, so each thread takes whole batches.
+        let next = AtomicUsize::new(0);
+        let work = || {
+            let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            let taken = taken.take_while(|at| *at < batches.len() && !should_stop());
+            taken.map(|at| (at, self.network.forward(batches[at]))).collect::<Vec<_>>()
+        };
+        let mut results =
+            std::thread::scope(|scope| {
+                let others: Vec<_> =
+                    (1..threads().min(batches.len())).map(|_| scope.spawn(work)).collect();
+                let mut results = work();
+                results.extend(others.into_iter().flat_map(|it| {
+                    it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+                }));
+                results
+            });
+        results.sort_by_key(|(at, _)| *at);
+        let mut vectors = Vec::with_capacity(encodings.len());
+        for (_, rows) in results {
+            let rows = rows.map_err(|error| failed(&error))?.into_iter().map(Vector);
+            vectors
+                .extend(rows.map(|row| if task.query.is_some() { row } else { row.normalized() }));
+        }
+        task.check(&vectors).map_err(|reason| failed(&reason))?;
+        Ok(AnswerEnd::of_task(vectors, Some(tokens), is_truncated))
+    }
+}
+
+/// The embedding model of pattern memory, loaded from a folder into this process.
 pub struct ModelEmbedder {
     id: EmbedderId,
-    tokenizer: Tokenizer,
-    network: Bert,
+    encoder: Encoder,
 }
 
 impl fmt::Debug for ModelEmbedder {
@@ -77,26 +264,20 @@ impl ModelEmbedder {
     }
 
     fn read(folder: &Path) -> Result<Self, String> {
-        let config = read_file(folder, "config.json", CONFIG_BYTES_MAX)?;
-        let pieces = read_file(folder, "tokenizer.json", PIECES_BYTES_MAX)?;
-        let weights = read_file(folder, "model.safetensors", WEIGHTS_BYTES_MAX)?;
-        check_pooling(folder)?;
-        let shape = shape(&config).map_err(|error| format!("config.json: {error}"))?;
-        let tokenizer = tokenizer(&pieces, &shape)?;
+        let encoder = Encoder::from_folder(folder)?;
         let mut digest = blake3::Hasher::new();
-        for bytes in [&config, &pieces, &weights] {
+        for name in ENCODER_FILES {
+            let bytes = read_file(folder, name, WEIGHTS_BYTES_MAX)?;
             // With their lengths, so that nothing can move from one file to the next.
-            digest.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
+            digest.update(&(bytes.len() as u64).to_le_bytes()).update(&bytes);
         }
         let digest = bizra_proof::bytes::to_hex(&digest.finalize().as_bytes()[..DIGEST_BYTES]);
         let id = EmbedderId {
             name: format!("{}@{digest}", label(folder)),
             version: VERSION,
-            dimension: shape.width,
+            dimension: encoder.network.width(),
         };
-        let network = Bert::read(weights, &shape);
-        let network = network.map_err(|error| format!("model.safetensors: {error}"))?;
-        let embedder = Self { id, tokenizer, network };
+        let embedder = Self { id, encoder };
         // Weights may be of the right form and hold no numbers.
         embedder.embed("a text").map_err(|error| format!("a first text: {error}"))?;
         Ok(embedder)
@@ -110,10 +291,10 @@ impl Embed for ModelEmbedder {
 
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
         let failed = |error: &dyn fmt::Display| EmbedError::Failed(error.to_string());
-        let pieces = self.tokenizer.encode_fast(bounded(text)?, true);
+        let pieces = self.encoder.truncating.encode_fast(bounded(text)?, true);
         let pieces = pieces.map_err(|error| failed(&error))?;
-        let mean = self.network.mean(pieces.get_ids()).map_err(|error| failed(&error))?;
-        let sums: Vec<f64> = mean.into_iter().map(f64::from).collect();
+        let pooled = self.encoder.network.forward(&[pieces]).map_err(|error| failed(&error))?;
+        let sums: Vec<f64> = pooled.into_iter().flatten().map(f64::from).collect();
         if sums.iter().any(|sum| !sum.is_finite()) {
             return Err(failed(&"it gave numbers that are none"));
         }
@@ -138,7 +319,11 @@ struct BertConfig {
     position_embedding_type: Option<String>,
 }
 
-fn shape(config: &[u8]) -> Result<BertShape, String> {
+/// GGUF metadata for the `config.json` of a BERT model.
+pub(crate) fn bert_metadata(
+    config: &[u8],
+    pooling: usize,
+) -> Result<BTreeMap<String, Value>, String> {
     let config: BertConfig = serde_json::from_slice(config).map_err(|error| error.to_string())?;
     let positions = config.position_embedding_type.as_deref().unwrap_or("absolute");
     for (key, found, known) in [
@@ -150,71 +335,80 @@ fn shape(config: &[u8]) -> Result<BertShape, String> {
             return Err(format!("{key} is {found:?}, and only {known:?} is known here"));
         }
     }
-    for (key, number, max) in [
-        ("hidden_size", config.hidden_size, 4096),
-        ("intermediate_size", config.intermediate_size, 1 << 14),
-        ("max_position_embeddings", config.max_position_embeddings, 1 << 16),
-        ("num_attention_heads", config.num_attention_heads, 256),
-        ("num_hidden_layers", config.num_hidden_layers, 64),
-        ("type_vocab_size", config.type_vocab_size, 16),
-        ("vocab_size", config.vocab_size, 1 << 20),
-    ] {
-        if !(1..=max).contains(&number) {
-            return Err(format!("{key} is {number}, not within 1..={max}"));
-        }
-    }
-    if !config.hidden_size.is_multiple_of(config.num_attention_heads) {
-        return Err("hidden_size is no multiple of num_attention_heads".to_owned());
-    }
-    if !(config.layer_norm_eps > 0.0 && config.layer_norm_eps < 1.0) {
-        return Err("layer_norm_eps is not between 0 and 1".to_owned());
-    }
-    // The marks of beginning and end, and something between.
-    if config.max_position_embeddings < 3 {
-        return Err("max_position_embeddings leaves no room for a text".to_owned());
-    }
-    Ok(BertShape {
-        width: config.hidden_size,
-        feed_forward: config.intermediate_size,
-        epsilon: config.layer_norm_eps,
-        positions: config.max_position_embeddings,
-        heads: config.num_attention_heads,
-        layers: config.num_hidden_layers,
-        kinds: config.type_vocab_size,
-        pieces: config.vocab_size,
-    })
+    let entries = [
+        ("general.architecture", "bert".into()),
+        ("bert.block_count", config.num_hidden_layers.into()),
+        ("bert.context_length", config.max_position_embeddings.into()),
+        ("bert.embedding_length", config.hidden_size.into()),
+        ("bert.feed_forward_length", config.intermediate_size.into()),
+        ("bert.vocab_size", config.vocab_size.into()),
+        ("bert.pooling_type", pooling.into()),
+        ("bert.attention.head_count", config.num_attention_heads.into()),
+        ("bert.attention.layer_norm_epsilon", Value::Float(config.layer_norm_eps)),
+        ("bert.attention.causal", Value::Bool(false)),
+        ("tokenizer.ggml.token_type_count", config.type_vocab_size.into()),
+    ];
+    Ok(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-/// The tokenizer of the file, cutting where we do and filling up nothing.
-fn tokenizer(bytes: &[u8], shape: &BertShape) -> Result<Tokenizer, String> {
-    let mut tokenizer =
-        tokenizer_file::read(bytes).map_err(|error| format!("tokenizer.json: {error}"))?;
-    let known = tokenizer.get_vocab_size(true);
-    if known > shape.pieces {
-        return Err(format!("tokenizer.json: it has {known} pieces, the model {}", shape.pieces));
-    }
-    let max_length = PIECES_MAX.min(shape.positions);
-    let cut = TruncationParams { max_length, ..TruncationParams::default() };
-    let cut = tokenizer.with_truncation(Some(cut));
-    cut.map_err(|error| format!("tokenizer.json: {error}"))?;
-    tokenizer.with_padding(None);
-    Ok(tokenizer)
+fn folder_shape(folder: &Path) -> Result<BTreeMap<String, Value>, String> {
+    let config = read_file(folder, "config.json", CONFIG_BYTES_MAX)?;
+    bert_metadata(&config, pooling(folder)?).map_err(|error| format!("config.json: {error}"))
 }
 
-/// A model may say how its pieces become one vector; the mean is the way that is known here.
-fn check_pooling(folder: &Path) -> Result<(), String> {
+/// The hyperparameters, within limits that keep a hostile file from taking the memory.
+fn shape(metadata: Metadata<'_>) -> Result<BertShape, String> {
+    let count = |key: &str, range: std::ops::RangeInclusive<usize>| match required(
+        metadata.count(key),
+        key,
+    ) {
+        Ok(number) if range.contains(&number) => Ok(number),
+        Ok(number) => Err(format!("{key} is {number}, not within {range:?}")),
+        Err(error) => Err(error.to_string()),
+    };
+    let key = "bert.attention.layer_norm_epsilon";
+    let epsilon =
+        metadata.float(key).ok().flatten().filter(|epsilon| *epsilon > 0.0 && *epsilon < 1.0);
+    let shape = BertShape {
+        width: count("bert.embedding_length", 1..=4096)?,
+        feed_forward: count("bert.feed_forward_length", 1..=1 << 14)?,
+        epsilon: epsilon.ok_or_else(|| format!("{key} is not between 0 and 1"))?,
+        // Room for the special tokens of a pair, and some text.
+        positions: count("bert.context_length", 5..=1 << 16)?,
+        heads: count("bert.attention.head_count", 1..=256)?,
+        layers: count("bert.block_count", 1..=64)?,
+        kinds: count("tokenizer.ggml.token_type_count", 1..=16)?,
+        pieces: count("bert.vocab_size", 1..=1 << 20)?,
+        pooling: match count("bert.pooling_type", 0..=POOLING_RANK)? {
+            POOLING_MEAN => Pooling::Mean,
+            POOLING_CLS => Pooling::Cls,
+            POOLING_RANK => Pooling::Rank,
+            other => return Err(format!("bert.pooling_type {other} is not supported")),
+        },
+    };
+    if !shape.width.is_multiple_of(shape.heads) {
+        return Err("the hidden size is no multiple of the number of heads".to_owned());
+    }
+    Ok(shape)
+}
+
+/// The pooling that sentence-transformers would use for the model in `folder`; the mean unless it says otherwise.
+pub(crate) fn pooling(folder: &Path) -> Result<usize, String> {
     const NAME: &str = "1_Pooling/config.json";
     if !folder.join(NAME).exists() {
-        return Ok(());
+        return Ok(POOLING_MEAN);
     }
     let bytes = read_file(folder, NAME, CONFIG_BYTES_MAX)?;
     let pooling: serde_json::Map<String, serde_json::Value> =
         serde_json::from_slice(&bytes).map_err(|error| format!("{NAME}: {error}"))?;
-    let modes = pooling.iter().filter(|(key, _)| key.starts_with("pooling_mode_"));
-    let mut chosen = modes.filter(|(_, is_chosen)| **is_chosen == true).map(|(mode, _)| mode);
-    match (chosen.next().map(String::as_str), chosen.next()) {
-        (Some("pooling_mode_mean_tokens"), None) => Ok(()),
-        _ => Err(format!("{NAME}: only pooling_mode_mean_tokens is known here")),
+    let flags = pooling.iter().filter(|(_, is_chosen)| **is_chosen == true);
+    let flags = flags.filter_map(|(key, _)| key.strip_prefix("pooling_mode_"));
+    let modes: Vec<_> =
+        flags.chain(pooling.get("pooling_mode").and_then(|mode| mode.as_str())).collect();
+    match modes[..] {
+        ["mean_tokens" | "mean"] => Ok(POOLING_MEAN),
+        ["cls_token" | "cls"] => Ok(POOLING_CLS),
+        _ => Err(format!("{NAME}: only mean and CLS pooling are supported")),
     }
 }
 
@@ -225,7 +419,7 @@ fn label(folder: &Path) -> String {
     name.unwrap_or("bert").to_owned()
 }
 
-fn read_file(folder: &Path, name: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
+pub(crate) fn read_file(folder: &Path, name: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
         File::open(folder.join(name))?.take(bytes_max + 1).read_to_end(&mut bytes)?;

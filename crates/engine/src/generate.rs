@@ -165,6 +165,8 @@ pub fn generate(
     logprobs.extend(told);
     let call = ToolCall::read(&text).filter(|_| is_call);
     Ok(Generated {
+        vectors: Vec::new(),
+        sampling: None,
         finish_reason: if call.is_some() && finish_reason == FinishReason::Stop {
             FinishReason::ToolCalls
         } else {

@@ -119,6 +119,18 @@ pub enum Value {
     Texts(Vec<String>),
 }
 
+impl From<usize> for Value {
+    fn from(count: usize) -> Self {
+        Self::Integer(count as i128)
+    }
+}
+
+impl From<&str> for Value {
+    fn from(text: &str) -> Self {
+        Self::Text(text.to_owned())
+    }
+}
+
 /// Where a tensor lies and how it is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TensorEntry {

@@ -132,7 +132,9 @@ impl<R: Read> GgufReader<R> {
         let stored = (0..count).map(|_| self.u64()).collect::<Result<Vec<_>, _>>()?;
         let code = self.u32()?;
         let offset = self.u64()?;
-        let format = format(code)
+        let (_, format) = FORMATS
+            .into_iter()
+            .find(|(known, _)| *known == code)
             .ok_or_else(|| HeaderError::TensorType { tensor: name.to_owned(), code })?;
         let bytes = tensor_bytes(&stored, format);
         let dimensions = stored.iter().rev().map(|&dimension| usize::try_from(dimension).ok());
@@ -156,25 +158,22 @@ fn tensor_bytes(dimensions: &[u64], format: GgmlDType) -> Option<u64> {
     (bytes > 0 && usize::try_from(elements).is_ok()).then_some(bytes)
 }
 
-/// The number formats that candle multiplies with on a CPU.
-fn format(code: u32) -> Option<GgmlDType> {
-    Some(match code {
-        0 => GgmlDType::F32,
-        1 => GgmlDType::F16,
-        2 => GgmlDType::Q4_0,
-        3 => GgmlDType::Q4_1,
-        6 => GgmlDType::Q5_0,
-        7 => GgmlDType::Q5_1,
-        8 => GgmlDType::Q8_0,
-        10 => GgmlDType::Q2K,
-        11 => GgmlDType::Q3K,
-        12 => GgmlDType::Q4K,
-        13 => GgmlDType::Q5K,
-        14 => GgmlDType::Q6K,
-        30 => GgmlDType::BF16,
-        _ => return None,
-    })
-}
+/// The number formats that candle multiplies with on a CPU, by their `ggml_type`.
+pub(crate) const FORMATS: [(u32, GgmlDType); 13] = [
+    (0, GgmlDType::F32),
+    (1, GgmlDType::F16),
+    (2, GgmlDType::Q4_0),
+    (3, GgmlDType::Q4_1),
+    (6, GgmlDType::Q5_0),
+    (7, GgmlDType::Q5_1),
+    (8, GgmlDType::Q8_0),
+    (10, GgmlDType::Q2K),
+    (11, GgmlDType::Q3K),
+    (12, GgmlDType::Q4K),
+    (13, GgmlDType::Q5K),
+    (14, GgmlDType::Q6K),
+    (30, GgmlDType::BF16),
+];
 
 /// `value`, if it is at most `max`.
 pub(super) fn bounded(what: &'static str, value: u64, max: u64) -> Result<u64, HeaderError> {

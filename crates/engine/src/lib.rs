@@ -1,14 +1,16 @@
 //! The built-in inference engine: GGUF parsing, tokenizers, chat templates, forward pass, sampling and
-//! BERT embeddings. Language models run in a child process; see [`program`].
+//! BERT encoders, and conversion from safetensors. Models run in a child process; see [`program`].
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 pub mod build_id;
 pub mod chat_template;
 pub mod check;
 mod constraint;
+pub mod convert;
 pub mod demo;
 pub mod embedding;
 pub mod encoding;
+pub mod files;
 pub mod generate;
 pub mod gguf;
 mod gguf_reader;

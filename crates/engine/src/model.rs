@@ -1,8 +1,7 @@
 //! A language model: loads a GGUF file and says what it is.
 
-use std::fs::File;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use bizra_domain::inference::InferenceRequest;
@@ -15,12 +14,13 @@ use tracing::warn;
 use crate::chat_template::{ChatTemplate, RenderedPrompt, TemplateError};
 use crate::constraint::{Constraint, FormIndex};
 use crate::encoding::VocabularyError;
+use crate::files::{Content, Stamp};
 use crate::gguf::{GgufHeader, HeaderError};
 use crate::layout;
 use crate::metadata::{Metadata, MetadataError};
 use crate::network::{Network, NetworkShape};
-use crate::peek::Stamp;
-use crate::session::{EdgeSession, GgufContent, PassError};
+use crate::peek::stem;
+use crate::session::{EdgeSession, PassError};
 use crate::vocabulary::{PromptSegment, Vocabulary};
 use crate::weights::{WeightsError, architecture, read_network};
 
@@ -83,6 +83,25 @@ pub enum LoadProblem {
     /// It is a directory or a device.
     #[error("it is no file; give the path of a GGUF file by --model or inference.edge.model")]
     NotAFile,
+    /// One of its files is missing.
+    #[error("{0} is missing; all files of a model must be in one folder")]
+    MissingPart(String),
+    /// The file is a shard that is not the first, or is not named as one.
+    #[error(
+        "it is shard {number} of {count}; give the first one, named NAME-00001-of-{count:05}.gguf, with the others beside it"
+    )]
+    Shard {
+        /// Position, from 1.
+        number: usize,
+        /// Shards that its header states.
+        count: usize,
+    },
+    /// A valid GGUF file that holds something else.
+    #[error("it is {0}, not a model")]
+    NotAModel(&'static str),
+    /// An encoder that cannot be used.
+    #[error("{0}")]
+    Encoder(String),
     /// Its header is broken.
     #[error("{0}")]
     Header(#[from] HeaderError),
@@ -95,6 +114,18 @@ pub enum LoadProblem {
     /// Its weights are unusable.
     #[error("{0}")]
     Weights(#[from] WeightsError),
+}
+
+impl LoadProblem {
+    /// Whether the file may be sound and only the built-in engine lacks support for it.
+    pub(crate) fn is_unsupported(&self) -> bool {
+        matches!(
+            self,
+            Self::Header(HeaderError::TensorType { .. })
+                | Self::Vocabulary(VocabularyError::Kind(_) | VocabularyError::Pretokenizer(_))
+                | Self::Weights(WeightsError::Architecture(_) | WeightsError::Feature(_))
+        )
+    }
 }
 
 /// What is known of a loaded model.
@@ -132,10 +163,10 @@ impl EdgeModel {
     /// See [`LoadProblem`].
     pub fn load(source: &ModelSource) -> Result<Self, LoadError> {
         let loaded = match source {
-            ModelSource::Path(path) => load_file(path),
-            ModelSource::Embedded { name, bytes, .. } => {
-                load(GgufContent::Memory(bytes), bytes.len() as u64, name)
+            ModelSource::Path(path) => {
+                Content::open(path).and_then(|content| load(&content, &stem(path)))
             }
+            ModelSource::Embedded { name, bytes, .. } => load(&Content::Memory(bytes), name),
         };
         loaded.map_err(|problem| LoadError { model: source.title(), problem: Box::new(problem) })
     }
@@ -211,33 +242,25 @@ impl EdgeModel {
     }
 }
 
-fn load_file(path: &Path) -> Result<EdgeModel, LoadProblem> {
-    // Asked before opening: opening a pipe would wait for a writer.
-    if !path.metadata()?.is_file() {
-        return Err(LoadProblem::NotAFile);
-    }
-    let file = File::open(path)?;
-    let stem = path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
-    load(GgufContent::File(&file), file.metadata()?.len(), &stem.unwrap_or_default())
-}
-
-/// The digest of a model, read unless it is known.
+/// BLAKE3 digest of a model's files, concatenated; `known` if they have not changed since.
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn digest(source: &ModelSource, known: Option<&KnownDigest>) -> io::Result<KnownDigest> {
+pub fn digest(
+    source: &ModelSource,
+    known: Option<&KnownDigest>,
+) -> Result<KnownDigest, LoadProblem> {
     let (hash, stamp) = match source {
         ModelSource::Embedded { digest: Some(digest), .. } => {
             return Ok(KnownDigest { stamp: None, digest: format!("blake3:{digest}") });
         }
         ModelSource::Embedded { bytes, .. } => (blake3::hash(bytes), None),
         ModelSource::Path(path) => {
-            let file = File::open(path)?;
-            let stamp = Some(Stamp::of(&file.metadata()?));
+            let stamp = Some(Stamp::of_model(path)?);
             if let Some(known) = known.filter(|known| known.stamp == stamp) {
                 return Ok(known.clone());
             }
-            (blake3::Hasher::new().update_reader(&file)?.finalize(), stamp)
+            (blake3::Hasher::new().update_reader(Content::open(path)?.reader())?.finalize(), stamp)
         }
     };
     Ok(KnownDigest { stamp, digest: format!("blake3:{}", hash.to_hex()) })
@@ -269,12 +292,8 @@ pub(crate) fn check(header: &GgufHeader) -> Result<CheckedHeader, LoadProblem> {
     Ok(CheckedHeader { shape, vocabulary, template: template.transpose() })
 }
 
-fn load(
-    content: GgufContent<'_>,
-    bytes: u64,
-    fallback_name: &str,
-) -> Result<EdgeModel, LoadProblem> {
-    let header = GgufHeader::read(content.reader(), bytes)?;
+fn load(content: &Content<'_>, fallback_name: &str) -> Result<EdgeModel, LoadProblem> {
+    let header = content.header()?;
     let metadata = Metadata(&header.metadata);
     let CheckedHeader { shape, vocabulary, template } = check(&header)?;
     if let Err(error) = &template {
@@ -285,7 +304,7 @@ fn load(
         parameters: header.tensors.values().map(|tensor| tensor.elements()).sum(),
         quantization: quantization(metadata.count("general.file_type")?, &header),
         context_length: shape.context,
-        bytes,
+        bytes: content.bytes(),
     };
     Ok(EdgeModel {
         facts: Arc::new(facts),
@@ -306,30 +325,48 @@ pub(super) fn name(stated: Option<&str>, fallback: &str) -> String {
     stated.unwrap_or_else(|| clean(fallback))
 }
 
-/// The mix that the file states (llama.cpp's `llama_ftype`), otherwise the number format that most
-/// bytes have.
+/// Names of llama.cpp's `llama_ftype` values.
+const FILE_TYPES: [(usize, &str); 25] = [
+    (0, "F32"),
+    (1, "F16"),
+    (2, "Q4_0"),
+    (3, "Q4_1"),
+    (7, "Q8_0"),
+    (8, "Q5_0"),
+    (9, "Q5_1"),
+    (10, "Q2_K"),
+    (11, "Q3_K_S"),
+    (12, "Q3_K_M"),
+    (13, "Q3_K_L"),
+    (14, "Q4_K_S"),
+    (15, "Q4_K_M"),
+    (16, "Q5_K_S"),
+    (17, "Q5_K_M"),
+    (18, "Q6_K"),
+    (19, "IQ2_XXS"),
+    (23, "IQ3_XXS"),
+    (25, "IQ4_NL"),
+    (26, "IQ3_S"),
+    (27, "IQ3_M"),
+    (29, "IQ2_M"),
+    (30, "IQ4_XS"),
+    (32, "BF16"),
+    (38, "MXFP4"),
+];
+
+/// The name of a `general.file_type`.
+pub(crate) fn file_type_name(file_type: Option<usize>) -> Option<&'static str> {
+    FILE_TYPES.iter().find(|(code, _)| Some(*code) == file_type).map(|(_, name)| *name)
+}
+
+/// The `general.file_type` of a name.
+pub(crate) fn file_type_code(name: &str) -> Option<usize> {
+    FILE_TYPES.iter().find(|(_, known)| *known == name).map(|(code, _)| *code)
+}
+
+/// The quantization that the file states, otherwise the number format that most bytes have.
 pub(crate) fn quantization(file_type: Option<usize>, header: &GgufHeader) -> String {
-    let stated = match file_type {
-        Some(0) => "F32",
-        Some(1) => "F16",
-        Some(2) => "Q4_0",
-        Some(3) => "Q4_1",
-        Some(7) => "Q8_0",
-        Some(8) => "Q5_0",
-        Some(9) => "Q5_1",
-        Some(10) => "Q2_K",
-        Some(11) => "Q3_K_S",
-        Some(12) => "Q3_K_M",
-        Some(13) => "Q3_K_L",
-        Some(14) => "Q4_K_S",
-        Some(15) => "Q4_K_M",
-        Some(16) => "Q5_K_S",
-        Some(17) => "Q5_K_M",
-        Some(18) => "Q6_K",
-        Some(32) => "BF16",
-        _ => return format_name(most_common_format(header)).to_owned(),
-    };
-    stated.to_owned()
+    file_type_name(file_type).unwrap_or_else(|| format_name(most_common_format(header))).to_owned()
 }
 
 fn most_common_format(header: &GgufHeader) -> GgmlDType {

@@ -1,45 +1,30 @@
 //! Model metadata from a GGUF header, read without loading the weights.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::model_store::file_stem;
 use serde::{Deserialize, Serialize};
 
+use crate::embedding::{self, Encoder};
 use crate::encoding::token_type;
-use crate::gguf::{GgufHeader, HeaderError, Value, read_metadata};
-use crate::metadata::Metadata;
-use crate::model::{LoadProblem, check, name, quantization};
+use crate::files::Content;
+use crate::gguf::{GgufHeader, HeaderError};
+use crate::metadata::{Metadata, required};
+use crate::model::{LoadProblem, check, file_type_name, name, quantization};
 
-/// What tells one state of a file from another without reading it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp {
-    device: u64,
-    inode: u64,
-    bytes: u64,
-    modified: (i64, i64),
-}
-
-impl Stamp {
-    /// Modification time: seconds and nanoseconds since the Unix epoch.
-    #[must_use]
-    pub fn modified(&self) -> (i64, i64) {
-        self.modified
-    }
-
-    /// That of an open or a named file.
-    #[must_use]
-    pub fn of(metadata: &fs::Metadata) -> Self {
-        Self {
-            device: metadata.dev(),
-            inode: metadata.ino(),
-            bytes: metadata.size(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-        }
-    }
-}
+/// Prefix, suffix and middle tokens of fill-in-the-middle models: Qwen, StarCoder, DeepSeek, Granite and Code Llama.
+const INFILL_TOKENS: [[&str; 3]; 5] = [
+    ["<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"],
+    ["<fim_prefix>", "<fim_suffix>", "<fim_middle>"],
+    [
+        "<\u{ff5c}fim\u{2581}begin\u{ff5c}>",
+        "<\u{ff5c}fim\u{2581}hole\u{ff5c}>",
+        "<\u{ff5c}fim\u{2581}end\u{ff5c}>",
+    ],
+    ["<fim-prefix>", "<fim-suffix>", "<fim-middle>"],
+    ["\u{2581}<PRE>", "\u{2581}<SUF>", "\u{2581}<MID>"],
+];
 
 /// What a header says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,9 +33,9 @@ pub struct Peek {
     pub name: String,
     /// The architecture, as the file states it.
     pub architecture: String,
-    /// The number of its weights, if the built-in engine can tell.
+    /// Number of weights, unless a tensor has a number format that is unknown here.
     pub parameters: Option<u64>,
-    /// The number format of its weights, if the built-in engine can tell.
+    /// Name of the quantization, such as `Q4_K_M`.
     pub quantization: Option<String>,
     /// The most tokens of prompt and answer together.
     pub context_length: usize,
@@ -62,26 +47,54 @@ pub struct Peek {
     pub no_chat: Option<String>,
     /// Whether its chat template speaks of tools.
     pub knows_tools: bool,
-    /// Whether it is a decision model, which answers typed questions.
-    pub decides: bool,
+    /// Whether its chat template speaks of thinking.
+    pub reasons: bool,
+    /// Whether the file has a chat template. llama.cpp's `/props` reports one for every file.
+    pub has_template: bool,
+    /// The kind of request that it is made for: chat, decision, embedding or rerank.
+    pub form: Form,
+    /// Prefix, suffix and middle tokens, if it was trained to fill in the middle.
+    pub infill_tokens: Option<[String; 3]>,
+    /// The reason why only llama.cpp can run it.
+    pub needs_server: Option<String>,
 }
 
-/// The file's name without its extension.
+impl Peek {
+    /// The forms of request that the model serves.
+    #[must_use]
+    pub fn forms(&self) -> Vec<Form> {
+        let infill = self.infill_tokens.as_ref().map(|_| Form::Infill);
+        let completion = (self.form == Form::Chat).then_some(Form::Completion);
+        [self.form].into_iter().chain(completion).chain(infill).collect()
+    }
+}
+
+/// The file's name without extension and shard numbers.
 pub fn stem(path: &Path) -> String {
-    path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default()
+    file_stem(&path.file_name().unwrap_or_default().to_string_lossy()).to_owned()
 }
 
-/// What the header of a file says, as [`inspect`](crate::program::inspect) has it read.
+/// Reads the header of the model at `path`, for [`inspect`](crate::program::inspect).
 pub(super) fn peek_file(path: &Path, has_server: bool) -> Result<Peek, LoadProblem> {
-    let open = || File::open(path).map(BufReader::new);
-    peek(open, fs::metadata(path)?.len(), &stem(path), has_server)
+    let content = Content::open(path)?;
+    if !path.is_dir() {
+        return peek(&content, &stem(path), has_server);
+    }
+    let metadata = Encoder::folder_metadata(path).map_err(LoadProblem::Encoder)?;
+    describe(Metadata(&metadata), None, content.bytes(), &stem(path))
 }
 
-/// What the control tokens of a file look like as text.
+/// Reads the header of a GGUF file in memory.
+///
+/// # Errors
+/// When the header is unreadable, truncated, or describes no model.
+pub fn peek_bytes(bytes: &[u8], fallback_name: &str) -> Result<Peek, LoadProblem> {
+    peek(&Content::Memory(bytes), fallback_name, false)
+}
+
+/// The spellings of a model's control tokens.
 pub(super) fn control_tokens_of(path: &Path) -> Result<Vec<String>, LoadProblem> {
-    let file = File::open(path)?;
-    let bytes = file.metadata()?.len();
-    let metadata = read_metadata(BufReader::new(file), bytes)?;
+    let metadata = Content::open(path)?.metadata()?;
     let metadata = Metadata(&metadata);
     let texts = metadata.texts("tokenizer.ggml.tokens").ok().flatten().unwrap_or_default();
     let types = metadata.integers("tokenizer.ggml.token_type").ok().flatten();
@@ -91,50 +104,65 @@ pub(super) fn control_tokens_of(path: &Path) -> Result<Vec<String>, LoadProblem>
     Ok(control.map(|(text, _)| text.clone()).collect())
 }
 
-/// What a header says. With `has_server` a file that only llama.cpp knows is none that is broken, unless a
-/// part of it is missing.
-///
-/// # Errors
-/// When the header is unreadable, truncated, or describes a model that no engine runs.
-pub fn peek<R: Read>(
-    open: impl Fn() -> io::Result<R>,
-    bytes: u64,
-    fallback_name: &str,
-    has_server: bool,
-) -> Result<Peek, LoadProblem> {
-    let read = GgufHeader::read(open()?, bytes).map_err(LoadProblem::from);
-    let checked = read.and_then(|header| check(&header).map(|checked| (header, checked)));
-    let (header, checked) = match checked {
-        Ok(checked) => checked,
-        Err(
-            cut
-            @ LoadProblem::Header(HeaderError::Truncated { .. } | HeaderError::OutOfFile { .. }),
-        ) => return Err(cut),
-        Err(_) if has_server => {
-            return describe(&read_metadata(open()?, bytes)?, bytes, fallback_name);
+/// With `has_server`, llama.cpp gets to judge whatever is complete: it accepts more variants of an architecture.
+fn peek(content: &Content<'_>, fallback_name: &str, has_server: bool) -> Result<Peek, LoadProblem> {
+    let foreign = |problem: LoadProblem, metadata, header| {
+        let described = describe(metadata, header, content.bytes(), fallback_name)?;
+        if !has_server && !problem.is_unsupported() {
+            return Err(problem);
+        }
+        Ok(Peek { needs_server: Some(problem.to_string()), ..described })
+    };
+    let header = match content.header() {
+        Ok(header) => header,
+        Err(problem @ LoadProblem::Header(HeaderError::TensorType { .. })) => {
+            let metadata = content.metadata()?;
+            let described = describe(Metadata(&metadata), None, content.bytes(), fallback_name)?;
+            return Ok(Peek { needs_server: Some(problem.to_string()), ..described });
         }
         Err(problem) => return Err(problem),
     };
     let metadata = Metadata(&header.metadata);
-    let described = describe(&header.metadata, bytes, fallback_name)?;
+    let checked = match embedding::is_encoder(metadata) {
+        true => {
+            Encoder::check(metadata).map(|context| (context, None)).map_err(LoadProblem::Encoder)
+        }
+        false => check(&header)
+            .map(|it| (it.shape.context, it.template.err().map(|error| error.to_string()))),
+    };
+    let (context_length, no_chat) = match checked {
+        Ok(checked) => checked,
+        Err(problem) => return foreign(problem, metadata, Some(&header)),
+    };
     Ok(Peek {
-        parameters: Some(header.tensors.values().map(|tensor| tensor.elements()).sum()),
         quantization: Some(quantization(metadata.count("general.file_type")?, &header)),
-        context_length: checked.shape.context,
+        context_length,
         weights_bytes: header.tensors.values().map(|tensor| tensor.bytes).sum(),
-        no_chat: checked.template.err().map(|error| error.to_string()),
-        ..described
+        no_chat,
+        ..describe(metadata, Some(&header), content.bytes(), fallback_name)?
     })
 }
 
-/// What the metadata say of any model.
+/// Describes a model of any architecture. `header` is missing where the number formats are unknown here.
 fn describe(
-    metadata: &BTreeMap<String, Value>,
+    metadata: Metadata<'_>,
+    header: Option<&GgufHeader>,
     bytes: u64,
     fallback_name: &str,
 ) -> Result<Peek, LoadProblem> {
-    let metadata = Metadata(metadata);
-    let architecture = metadata.text("general.architecture")?.unwrap_or_default();
+    let other = match (metadata.text("general.type")?, metadata.text("general.architecture")?) {
+        (Some("mmproj"), _) | (_, Some("clip")) => Some("a vision projector"),
+        (Some("adapter"), _) => Some("a LoRA adapter"),
+        (Some("imatrix"), _) => Some("an importance matrix"),
+        _ if header.is_some_and(|header| header.tensors.is_empty()) => {
+            Some("a file without weights")
+        }
+        _ => None,
+    };
+    if let Some(what) = other {
+        return Err(LoadProblem::NotAModel(what));
+    }
+    let architecture = required(metadata.text("general.architecture"), "general.architecture")?;
     // Of some models these are lists, one number for each layer; then the guess is one of a wide model.
     let count = |name: &str| metadata.count(&format!("{architecture}.{name}")).ok().flatten();
     let heads = count("attention.head_count").unwrap_or(32).max(1);
@@ -142,24 +170,53 @@ fn describe(
         .or_else(|| Some(count("embedding_length")? / heads))
         .unwrap_or(128);
     let kv_heads = count("attention.head_count_kv").unwrap_or(heads);
-    let layers = count("block_count").unwrap_or(32);
+    // Hybrid models keep keys and values in only every n-th layer.
+    let layers =
+        count("block_count").unwrap_or(32) / count("full_attention_interval").unwrap_or(1).max(1);
     // Keys and values, two bytes for each number.
     let token_bytes = [layers, kv_heads, width, 4].into_iter().map(|count| count as u64);
+    let has_classifier =
+        header.is_some_and(|it| it.tensors.keys().any(|name| name.starts_with("cls.")));
+    let form = match count("pooling_type") {
+        _ if metadata.0.contains_key(&format!("{architecture}.decision.type")) => Form::Decision,
+        Some(embedding::POOLING_RANK) => Form::Rerank,
+        Some(1..) => Form::Embedding,
+        _ if has_classifier => Form::Rerank,
+        _ if architecture.contains("bert") => Form::Embedding,
+        _ => Form::Chat,
+    };
+    // Some have a template of their own for tools.
+    let templates = ["tokenizer.chat_template", "tokenizer.chat_template.tool_use"]
+        .map(|key| metadata.text(key).ok().flatten());
     Ok(Peek {
         name: name(metadata.text("general.name")?, fallback_name),
         architecture: architecture.to_owned(),
-        parameters: None,
-        quantization: None,
+        parameters: header.map(|it| it.tensors.values().map(|tensor| tensor.elements()).sum()),
+        quantization: file_type_name(metadata.count("general.file_type")?).map(str::to_owned),
         context_length: count("context_length").unwrap_or(4096),
         weights_bytes: bytes,
         token_bytes: token_bytes.fold(1, u64::saturating_mul),
         no_chat: None,
-        decides: metadata
-            .text(&format!("{architecture}.decision.type"))
-            .is_ok_and(|it| it.is_some()),
-        // Some have a template of their own for it.
-        knows_tools: ["tokenizer.chat_template", "tokenizer.chat_template.tool_use"].iter().any(
-            |key| metadata.text(key).is_ok_and(|it| it.is_some_and(|it| it.contains("tools"))),
-        ),
+        knows_tools: templates.iter().flatten().any(|template| template.contains("tools")),
+        reasons: templates.iter().flatten().any(|template| template.contains("think")),
+        has_template: templates[0].is_some_and(|template| !template.is_empty()),
+        form,
+        infill_tokens: infill_tokens(metadata).filter(|_| form == Form::Chat),
+        needs_server: None,
     })
+}
+
+fn infill_tokens(metadata: Metadata<'_>) -> Option<[String; 3]> {
+    let texts = metadata.texts("tokenizer.ggml.tokens").ok()??;
+    let stated = ["pre", "suf", "mid"].map(|part| {
+        texts.get(metadata.count(&format!("tokenizer.ggml.fim_{part}_token_id")).ok()??)
+    });
+    if let [Some(prefix), Some(suffix), Some(middle)] = stated {
+        return Some([prefix, suffix, middle].map(String::clone));
+    }
+    let has = |token: &&str| texts.iter().any(|text| text == token);
+    INFILL_TOKENS
+        .iter()
+        .find(|tokens| tokens.iter().all(has))
+        .map(|tokens| tokens.map(str::to_owned))
 }

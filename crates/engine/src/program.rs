@@ -11,12 +11,13 @@ use std::os::unix::process::CommandExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
 use bizra_domain::inference::fit::ClaimedAnswer;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use bizra_os::program::find_sibling;
 use jiff::Timestamp;
@@ -26,7 +27,10 @@ use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
 use crate::check::check;
+use crate::convert::convert;
 use crate::demo::DEMO;
+use crate::embedding::Encoder;
+use crate::files::Content;
 use crate::generate::{GenerateLimits, generate};
 use crate::model::{EdgeModel, ModelSource};
 use crate::peek::{Peek, control_tokens_of, peek_file};
@@ -35,14 +39,19 @@ use crate::{build_id, threads};
 /// The first argument of a program that is to be an engine.
 const ARGUMENT: &str = "built-in-engine";
 
-/// What it is to do: look into files, list the control tokens of one, or run a model.
+/// What it is to do: look into files, list the control tokens of one, run a model, or convert one.
 const INSPECT: &str = "inspect";
 const INSPECT_FOR_SERVER: &str = "inspect-for-llama-server";
 const CONTROL_TOKENS: &str = "control-tokens";
 const SERVE: &str = "serve";
+const SERVE_ENCODER: &str = "serve-encoder";
+const CONVERT: &str = "convert";
 
 /// Memory for the look into a file, in bytes. The largest vocabularies take a tenth of it.
 const INSPECT_BYTES: u64 = 2 << 30;
+
+/// Memory for a conversion, in bytes. It holds the vocabulary and a few rows of a tensor.
+const CONVERT_BYTES: u64 = 4 << 30;
 
 /// Seconds of computing for the look into files.
 const INSPECT_SECONDS: u64 = 60;
@@ -119,14 +128,43 @@ fn command(task: &str) -> Result<Command, String> {
     Ok(command)
 }
 
-/// The command that runs the model at `path`, otherwise the one inside the program, with so much memory.
-pub fn serve_command(path: Option<&Path>, memory_bytes: u64) -> Result<Command, String> {
-    let mut command = command(SERVE)?;
+/// The command that runs the model at `path`, otherwise the one inside the program, with so much memory, and
+/// with so many threads or as many as this process.
+pub fn serve_command(
+    path: Option<&Path>,
+    is_encoder: bool,
+    memory_bytes: u64,
+    threads: Option<usize>,
+) -> Result<Command, String> {
+    let mut command = command(if is_encoder { SERVE_ENCODER } else { SERVE })?;
     command.arg(memory_bytes.to_string()).args(path);
+    command.envs(
+        threads.iter().flat_map(|count| threads::VARIABLES.map(|name| (name, count.to_string()))),
+    );
+    if is_encoder {
+        // Its threads take whole batches, and would queue for the one pool that candle has for additions.
+        command.env(threads::VARIABLES[1], "1");
+    }
     Ok(command)
 }
 
-/// Reads the headers of these files. With `has_server` those that only llama.cpp runs are no errors.
+/// The command that writes the safetensors model in `folder` to the GGUF file `output`, under this `name`.
+/// `quantization` is one of [`QUANTIZATIONS`](crate::convert::QUANTIZATIONS). Failures are its last line of errors.
+///
+/// # Errors
+/// When there is no engine program.
+pub fn convert_command(
+    folder: &Path,
+    output: &Path,
+    quantization: &str,
+    name: &str,
+) -> Result<Command, String> {
+    let mut command = command(CONVERT)?;
+    command.arg(folder).arg(output).args([quantization, name]);
+    Ok(command)
+}
+
+/// Reads the headers of these files. With `has_server`, variants of a known architecture are left to llama.cpp.
 ///
 /// # Errors
 /// For each file why no engine could run it.
@@ -179,10 +217,18 @@ fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
     let task = args.next().unwrap_or_default();
     // Nobody reads a dump of gigabytes.
     limit(Resource::Core, 0)?;
-    if task == SERVE {
+    if task == SERVE || task == SERVE_ENCODER {
         let memory_bytes = args.next().and_then(|text| text.to_str()?.parse().ok());
         limit_memory(memory_bytes.unwrap_or(u64::MAX))?;
-        return serve(args.next().map(PathBuf::from));
+        return serve(args.next().map(PathBuf::from), task == SERVE_ENCODER);
+    }
+    if task == CONVERT {
+        limit_memory(CONVERT_BYTES)?;
+        let [folder, output, quantization, name] =
+            std::array::from_fn(|_| args.next().unwrap_or_default());
+        let (quantization, name) = (quantization.to_string_lossy(), name.to_string_lossy());
+        return convert(folder.as_ref(), output.as_ref(), &quantization, &name)
+            .map_err(io::Error::other);
     }
     limit_memory(INSPECT_BYTES)?;
     limit(Resource::Cpu, INSPECT_SECONDS)?;
@@ -213,14 +259,39 @@ fn write_line(mut to: impl Write, value: &impl Serialize) -> io::Result<()> {
     to.write_all(&line)
 }
 
+/// A loaded model; cheap to clone.
+#[derive(Clone)]
+enum ServedModel {
+    Decoder(EdgeModel),
+    Encoder(Arc<Encoder>),
+}
+
+impl ServedModel {
+    fn load(path: Option<PathBuf>, is_encoder: bool) -> Result<Self, String> {
+        let Some(path) = path.as_ref().filter(|_| is_encoder) else {
+            let model = EdgeModel::load(&path.map_or(DEMO, ModelSource::Path));
+            return model.map(Self::Decoder).map_err(|error| error.to_string());
+        };
+        let encoder = match path.is_dir() {
+            true => Encoder::from_folder(path),
+            false => Content::open(path)
+                .map_err(|error| error.to_string())
+                .and_then(|it| Encoder::from_gguf(&it)),
+        };
+        encoder
+            .map(|it| Self::Encoder(it.into()))
+            .map_err(|error| format!("model {}: {error}", path.display()))
+    }
+}
+
 /// Loads a model, says where it listens, and answers requests until the node closes the standard input, which
 /// is a socket.
-fn serve(path: Option<PathBuf>) -> io::Result<()> {
+fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
     let node = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let key = std::env::var(KEY).map_err(io::Error::other)?;
-    let model = match EdgeModel::load(&path.map_or(DEMO, ModelSource::Path)) {
+    let model = match ServedModel::load(path, is_encoder) {
         Ok(model) => model,
-        Err(error) => return write_line(&node, &Err::<Started, _>(error.to_string())),
+        Err(error) => return write_line(&node, &Err::<Started, _>(error)),
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let started = Started { port: listener.local_addr()?.port(), build: build_id::id().to_owned() };
@@ -238,7 +309,7 @@ fn serve(path: Option<PathBuf>) -> io::Result<()> {
 }
 
 /// Answers the request that comes over a connection, until the node closes it.
-fn answer(model: &EdgeModel, key: &str, connection: &TcpStream) -> io::Result<()> {
+fn answer(model: &ServedModel, key: &str, connection: &TcpStream) -> io::Result<()> {
     connection.set_nodelay(true)?;
     let mut reader = BufReader::new(connection.try_clone()?);
     let mut shown = vec![0; key.len()];
@@ -250,8 +321,7 @@ fn answer(model: &EdgeModel, key: &str, connection: &TcpStream) -> io::Result<()
     (&mut reader).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut asked)?;
     let asked: Asked<InferenceRequest, ClaimedAnswer> = serde_json::from_slice(&asked)?;
     let Asked { request, limits, answer, now_ms } = asked;
-    let model =
-        &model.clone().as_of(Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?);
+    let now = Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?;
     // It lives, however long the prompt takes.
     (&*connection).write_all(b"\n")?;
     let is_left = AtomicBool::new(false);
@@ -261,11 +331,20 @@ fn answer(model: &EdgeModel, key: &str, connection: &TcpStream) -> io::Result<()
             is_left.store(true, Ordering::Relaxed);
         });
         let should_stop = || is_left.load(Ordering::Relaxed);
+        let model = &match model {
+            ServedModel::Decoder(model) => model.clone().as_of(now),
+            ServedModel::Encoder(encoder) => {
+                let task = Task::of(&request)
+                    .ok_or_else(|| ServerError::Refused("this model writes no text".to_owned()));
+                let end = task.and_then(|task| calmly(|| encoder.run(&task, &should_stop)));
+                return finish(connection, &end.map(AnswerPart::End));
+            }
+        };
         if let Some(answer) = answer {
-            let fit = calmly(|| check(model, &request, &answer, limits, &should_stop));
-            let told = write_line(connection, &fit);
-            let _ = connection.shutdown(Shutdown::Both);
-            return told;
+            return finish(
+                connection,
+                &calmly(|| check(model, &request, &answer, limits, &should_stop)),
+            );
         }
         let mut show = |text: &str| {
             let part: Result<_, ServerError> = Ok(AnswerPart::Text(text.to_owned()));
@@ -291,13 +370,18 @@ fn answer(model: &EdgeModel, key: &str, connection: &TcpStream) -> io::Result<()
                 calls: generated.calls,
                 logprobs: generated.logprobs,
                 stop_sequence: generated.stop_sequence,
+                vectors: Vec::new(),
             })
         });
-        let told = write_line(connection, &ended);
-        // The other thread reads until then.
-        let _ = connection.shutdown(Shutdown::Both);
-        told
+        finish(connection, &ended)
     })
+}
+
+/// Writes the last line and closes the connection, which ends the thread that watches it.
+fn finish(connection: &TcpStream, last: &impl Serialize) -> io::Result<()> {
+    let written = write_line(connection, last);
+    let _ = connection.shutdown(Shutdown::Both);
+    written
 }
 
 /// Does work that may panic, and has errors in the words that the node has for every server.

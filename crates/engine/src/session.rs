@@ -1,8 +1,5 @@
 //! The seam between a model and what computes with it, which gives the logits after a run of tokens.
 
-use std::fs::File;
-use std::io::{BufReader, Cursor, Read, Seek};
-
 use crate::network::{CandleRun, Network};
 
 /// Why a pass gave no logits.
@@ -31,29 +28,6 @@ pub enum PassError {
     /// candle failed.
     #[error(transparent)]
     Candle(#[from] candle_core::Error),
-}
-
-/// The bytes of a GGUF file.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum GgufContent<'a> {
-    /// In a file, from where it stands.
-    File(&'a File),
-    /// In memory.
-    Memory(&'a [u8]),
-}
-
-/// What a GGUF file is read from.
-pub(super) trait GgufSource: Read + Seek {}
-
-impl<R: Read + Seek> GgufSource for R {}
-
-impl<'a> GgufContent<'a> {
-    pub(super) fn reader(self) -> Box<dyn GgufSource + 'a> {
-        match self {
-            Self::File(file) => Box::new(BufReader::new(file)),
-            Self::Memory(bytes) => Box::new(Cursor::new(bytes)),
-        }
-    }
 }
 
 /// What one request remembers: the keys and values of the tokens passed so far.

@@ -11,7 +11,7 @@ use std::sync::{LazyLock, Mutex};
 use candle_core::utils::barrier_pool;
 
 /// The variables that candle reads: for unquantized and for quantized matrices.
-const VARIABLES: [&str; 2] = ["RAYON_NUM_THREADS", "CANDLE_NUM_THREADS"];
+pub(crate) const VARIABLES: [&str; 2] = ["RAYON_NUM_THREADS", "CANDLE_NUM_THREADS"];
 
 /// The number of threads that compute.
 #[must_use]

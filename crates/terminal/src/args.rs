@@ -11,7 +11,8 @@ const EXAMPLES: &str = "\
 Examples:
   bizra-api                                   serve the embedded demo model on 127.0.0.1:3001
   bizra-api --model smollm2-135m-instruct     fetch a small model of the catalogue and serve it
-  bizra-api --model qwen2-0_5b-q4_k_m.gguf    serve a GGUF model of your own
+  bizra-api --model hf.co/OWNER/REPO[:QUANT]  the same for any model of the hub
+  bizra-api --model my-model.gguf             serve a GGUF model of your own
   bizra-api --port 0 --data-dir /tmp/node     a second node: own data, any free port
 
 Every key of config/node.toml can also be set as BIZRA_SECTION__KEY, for example

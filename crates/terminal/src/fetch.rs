@@ -2,23 +2,29 @@
 //! with the name of a model.
 
 use std::io::{BufRead, IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::models::download::pull;
+use bizra_backends::models::engine::{ListedEngine, install};
 use bizra_backends::models::hub::Hub;
+use bizra_backends::models::inspect::inspect;
+use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{Installed, ModelStore, ModelStoreError, catalogue};
-use bizra_config::Config;
+use bizra_config::{Config, Engine};
+use bizra_domain::engine_build::Build;
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
-use bizra_domain::model_store::{PullProgress, PullStage};
+use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::hub::HubReference;
+use bizra_domain::model_store::{ModelName, PullProgress, PullStage, file_stem};
 use bizra_os::clock;
 use bizra_store::lock;
 use bizra_store::lock::Holder;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::sync::watch;
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::error::CliError;
 
@@ -28,7 +34,7 @@ pub const SHOW_PAUSE: Duration = Duration::from_millis(200);
 const LINE_PAUSE: Duration = Duration::from_secs(10);
 
 /// Lets `inference.edge.model` (`--model`) be the name of a model: puts the path of its file there. A
-/// model of the catalogue that is not on this machine is fetched, if `is_agreed` or the answer to a
+/// model that is not on this machine is fetched, as is llama.cpp if the model needs it, if `is_agreed` or the answer to a
 /// question on the terminal is yes. Blocks until it is here.
 ///
 /// # Errors
@@ -50,25 +56,72 @@ pub fn find_model_of_node(config: &mut Config, is_agreed: bool) -> Result<(), Cl
 /// # Errors
 /// When there is no such model, nobody agrees, or it cannot be fetched.
 pub fn bring_model(config: &mut Config, is_agreed: bool) -> Result<(), CliError> {
-    let Some(name) = name_of_model(config) else { return Ok(()) };
-    let store = ModelStore::from_config(config);
-    let catalogue = catalogue(config.inference.models.catalogue.as_deref())?;
-    let installed = match find_installed(&store, name)? {
-        Some(installed) => installed,
-        None => {
-            let entry = find_entry(&catalogue, name)
-                .ok_or_else(|| CliError::Usage(store.unknown(name, &catalogue).to_string()))?;
-            let hub = Hub::from_config(&config.inference.models)?;
-            agree(entry, &hub, is_agreed)?;
-            // Before the node has a runtime, so that an interrupt ends the program here.
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let is_quiet = !std::io::stderr().is_terminal();
-            let mut errors = std::io::stderr();
-            runtime.block_on(fetch(entry, &store, &hub, is_quiet, &mut errors))?
+    // Before the node has a runtime, so that an interrupt ends the program here.
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let (is_quiet, mut errors) = (!std::io::stderr().is_terminal(), std::io::stderr());
+    if let Some(name) = name_of_model(config) {
+        let store = ModelStore::from_config(config);
+        let installed = match find_installed(&store, name)? {
+            Some(installed) => installed,
+            None => runtime()?.block_on(async {
+                let catalogue = catalogue(config.inference.models.catalogue.as_deref())?;
+                let unknown = || CliError::Usage(store.unknown(name, &catalogue).to_string());
+                let name = pullable(&store, &catalogue, name).ok_or_else(unknown)?;
+                let hub = Hub::from_config(&config.inference.models)?;
+                let plan = PullPlan::resolve(&store, &hub, &catalogue, &name).await?;
+                agree(&plan, &hub, is_agreed)?;
+                fetch(&plan, &store, &hub, is_quiet, &mut errors).await
+            })?,
+        };
+        config.inference.edge.model = Some(installed.path);
+    }
+    match config.inference.edge.model.as_deref().filter(|path| path.is_file()) {
+        Some(path) => {
+            runtime()?.block_on(offer_engine(config, path, is_agreed, is_quiet, &mut errors))
         }
+        None => Ok(()),
+    }
+}
+
+/// Offers to install llama.cpp if the model at `path` runs only there. Without a terminal it names the command.
+///
+/// # Errors
+/// When the installation that was agreed to fails.
+pub async fn offer_engine(
+    config: &Config,
+    path: &Path,
+    is_agreed: bool,
+    is_quiet: bool,
+    errors: &mut dyn Write,
+) -> Result<(), CliError> {
+    let edge = &config.inference.edge;
+    let is_absent = edge.engine == Engine::Auto
+        && LlamaServerSettings::from_config(edge, &config.node.data_dir).is_none();
+    let Some(reason) = is_absent.then(|| inspect(path, false).ok()?.needs_server).flatten() else {
+        return Ok(());
     };
-    config.inference.edge.model = Some(installed.path);
+    let told = format!("This model needs llama.cpp. In the built-in engine, {reason}.");
+    match if is_agreed { Some(true) } else { confirm(&format!("{told}\nInstall it now?"))? } {
+        Some(true) => _ = install_engine(config, None, is_quiet, errors).await?,
+        None if is_quiet => warn!("{told} Install it with: bizra engine install"),
+        None | Some(false) => writeln!(errors, "{told} Install it with: bizra engine install")?,
+    }
     Ok(())
+}
+
+/// Installs llama.cpp and shows how far that is.
+///
+/// # Errors
+/// When no build can be installed.
+pub async fn install_engine(
+    config: &Config,
+    build: Option<Build>,
+    is_quiet: bool,
+    errors: &mut dyn Write,
+) -> Result<ListedEngine, CliError> {
+    let (news, latest) = watch::channel(PullProgress::of(PullStage::Waiting, 0, 0));
+    let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
+    show_while("llama.cpp", is_quiet, errors, latest, Box::pin(install(config, build, tell))).await
 }
 
 /// The path of the file of the model that `inference.edge.model` names, if it is on this machine.
@@ -81,66 +134,90 @@ pub fn installed_model_of_node(config: &Config) -> Option<PathBuf> {
 /// What `inference.edge.model` holds, if it is no path. What is wrong with a path the engine says.
 fn name_of_model(config: &Config) -> Option<&str> {
     let model = config.inference.edge.model.as_deref()?;
-    let is_path = model.exists() || model.components().count() != 1;
-    model.to_str().filter(|name| !is_path && !name.ends_with(".gguf"))
+    let is_plain = |name: &str| model.components().count() == 1 && !name.ends_with(".gguf");
+    model
+        .to_str()
+        .filter(|name| !model.exists() && (is_plain(name) || HubReference::parse(name).is_some()))
 }
 
+/// A damaged model counts as absent, so that it is pulled again.
 fn find_installed(store: &ModelStore, name: &str) -> Result<Option<Installed>, ModelStoreError> {
-    let installed = store.installed()?;
-    let by_name = installed.iter().find(|model| is_same_model(&model.name, name));
-    let by_file = || installed.iter().find(|model| is_file(model.file_name.as_deref(), name));
-    Ok(by_name.or_else(by_file).cloned())
+    let name = ModelName::parse(name).map_or_else(|_| name.to_owned(), |name| name.to_string());
+    let mut installed = store.installed()?;
+    installed.retain(|model| model.damage.is_none());
+    let by_name = installed.iter().find(|model| is_same_model(&model.name, &name));
+    let is_alias = |model: &&Installed| {
+        model
+            .aliases
+            .iter()
+            .map(String::as_str)
+            .chain(model.file_name.as_deref().map(file_stem))
+            .any(|it| is_same_model(it, &name))
+    };
+    Ok(by_name.or_else(|| installed.iter().find(is_alias)).cloned())
 }
 
-/// Whether a model of this name could be fetched.
+/// Whether a model of this name could be pulled.
 ///
 /// # Errors
 /// When the catalogue cannot be read.
-pub fn is_in_catalogue(config: &Config, name: &str) -> Result<bool, CliError> {
+pub fn is_pullable(config: &Config, name: &str) -> Result<bool, CliError> {
     let catalogue = catalogue(config.inference.models.catalogue.as_deref())?;
-    Ok(find_entry(&catalogue, name).is_some())
+    Ok(pullable(&ModelStore::from_config(config), &catalogue, name).is_some())
 }
 
-fn find_entry<'c>(catalogue: &'c ModelCatalogue, name: &str) -> Option<&'c CatalogueEntry> {
-    let mut entries = catalogue.entries().iter();
-    let by_name = entries.clone().find(|entry| is_same_model(entry.name.as_str(), name));
-    by_name.or_else(|| {
-        entries.find(|entry| entry.files().iter().any(|file| is_file(Some(file.file_name()), name)))
-    })
+/// The name to pull for what a user typed: one on the hub, in the catalogue, or in another program's cache.
+fn pullable(store: &ModelStore, catalogue: &ModelCatalogue, name: &str) -> Option<ModelName> {
+    let entry = catalogue.entries().iter().find(|entry| {
+        let file = entry.pinned().and_then(|file| file.path.rsplit('/').next());
+        [entry.name.as_str()].into_iter().chain(file).any(|it| is_same_model(it, name))
+    });
+    let other = || {
+        ModelName::parse(name).ok().filter(|it| it.hub().is_some() || store.cached(it).is_some())
+    };
+    entry.map(|it| it.name.clone()).or_else(other)
 }
 
-fn is_file(file_name: Option<&str>, name: &str) -> bool {
-    let stem = file_name.and_then(|file_name| file_name.strip_suffix(".gguf"));
-    stem.is_some_and(|stem| is_same_model(stem, name))
-}
-
-/// Asks whether a model may be fetched, unless that was said already.
-fn agree(entry: &CatalogueEntry, hub: &Hub, is_agreed: bool) -> Result<(), CliError> {
-    if is_agreed {
-        return Ok(());
-    }
-    let files = entry.files().iter();
-    let offers = files.map(|file| format!("{} from {}", size(file.download().0), hub.host(file)));
-    let offers = offers.collect::<Vec<_>>().join(", or else ");
-    let CatalogueEntry { name, licence, .. } = entry;
-    let told = format!("{name} is not on this machine. It is {offers}; its licence is {licence}.");
+/// Asks a question on the terminal; `None` if there is none.
+fn confirm(question: &str) -> Result<Option<bool>, CliError> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
-        let text = format!("{told} To fetch and serve it: bizra-api --model {name} --yes");
-        return Err(CliError::Usage(text));
+        return Ok(None);
     }
-    write!(std::io::stderr(), "{told}\nFetch it now? [Y/n] ")?;
+    write!(std::io::stderr(), "{question} [Y/n] ")?;
     let mut answer = String::new();
     std::io::stdin().lock().read_line(&mut answer)?;
     // The end of the input is no answer.
-    let is_yes = answer.ends_with('\n')
-        && ["", "y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str());
-    let refused = || CliError::Usage("the model was not fetched, so no node was started".into());
-    is_yes.then_some(()).ok_or_else(refused)
+    Ok(Some(
+        answer.ends_with('\n')
+            && ["", "y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()),
+    ))
 }
 
-/// Brings the model of `entry` into the store and shows how far it is.
+/// Asks whether a model may be fetched, unless that was said already or nothing is downloaded.
+fn agree(plan: &PullPlan, hub: &Hub, is_agreed: bool) -> Result<(), CliError> {
+    if is_agreed || plan.bytes() == 0 {
+        return Ok(());
+    }
+    let (name, licence) = (&plan.name, plan.licence.as_deref().unwrap_or("not stated"));
+    let told = format!(
+        "{name} is not on this machine. It is {} from {}; its licence is {licence}.",
+        size(plan.bytes()),
+        hub.host()
+    );
+    match confirm(&format!("{told}\nFetch it now?"))? {
+        Some(true) => Ok(()),
+        Some(false) => {
+            Err(CliError::Usage("the model was not fetched, so no node was started".into()))
+        }
+        None => Err(CliError::Usage(format!(
+            "{told} To fetch and serve it: bizra-api --model {name} --yes"
+        ))),
+    }
+}
+
+/// Carries out `plan` and shows how far it is.
 pub async fn fetch(
-    entry: &CatalogueEntry,
+    plan: &PullPlan,
     store: &ModelStore,
     hub: &Hub,
     is_quiet: bool,
@@ -148,8 +225,8 @@ pub async fn fetch(
 ) -> Result<Installed, CliError> {
     let (news, latest) = watch::channel(PullProgress::of(PullStage::Waiting, 0, 0));
     let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
-    let pulling = pull(store, hub, entry, clock::shown_ms(), tell);
-    show_while(entry.name.as_str(), is_quiet, errors, latest, pulling).await
+    let pulling = pull(store, hub, plan, clock::shown_ms(), tell);
+    show_while(plan.name.as_str(), is_quiet, errors, latest, pulling).await
 }
 
 /// Waits for `work` and shows how far it is.
@@ -157,19 +234,25 @@ pub async fn show_while<T>(
     name: &str,
     is_quiet: bool,
     errors: &mut dyn Write,
-    latest: watch::Receiver<PullProgress>,
+    mut latest: watch::Receiver<PullProgress>,
     work: impl Future<Output = Result<T, ModelStoreError>>,
 ) -> Result<T, CliError> {
     let mut display = ProgressDisplay::new(name, is_quiet);
     tokio::pin!(work);
+    let mut looks = tokio::time::interval_at(tokio::time::Instant::now() + SHOW_PAUSE, SHOW_PAUSE);
     loop {
+        let shown = display.reason.clone();
+        // A new reason is shown at once, since the next may follow before the next look.
+        let news =
+            async { latest.wait_for(|it| it.reason.is_some() && it.reason != shown).await.is_ok() };
         tokio::select! {
+            biased;
+            true = news => {}
             done = &mut work => return Ok(done?),
-            () = tokio::time::sleep(SHOW_PAUSE) => {
-                let progress = latest.borrow().clone();
-                display.show(&progress, errors)?;
-            }
+            _ = looks.tick() => {}
         }
+        let progress = latest.borrow().clone();
+        display.show(&progress, errors)?;
     }
 }
 
@@ -189,7 +272,7 @@ pub struct ProgressDisplay {
 impl ProgressDisplay {
     /// Labels the display with `name`. With `is_quiet`, progress goes to the log.
     pub fn new(name: &str, is_quiet: bool) -> Self {
-        let name: String = name.chars().filter(|c| !c.is_control()).take(40).collect();
+        let name: String = name.chars().filter(|c| !c.is_control()).take(60).collect();
         // Hidden until there is something to show.
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
         let template = "{prefix}: {msg} [{bar:30}] {percent}% of {decimal_total_bytes}, \
@@ -211,13 +294,6 @@ impl ProgressDisplay {
         errors: &mut dyn Write,
     ) -> Result<(), CliError> {
         let PullProgress { stage, bytes, total, reason } = progress;
-        if *total == 0 {
-            return Ok(());
-        }
-        self.bar.set_length(*total);
-        if self.last.is_none() && !self.is_quiet {
-            self.bar.set_draw_target(ProgressDrawTarget::stderr());
-        }
         if *reason != self.reason {
             self.reason.clone_from(reason);
             if let Some(reason) = reason.as_ref().filter(|_| !self.is_quiet) {
@@ -225,6 +301,13 @@ impl ProgressDisplay {
                 let line = format!("{}: {reason}", self.name);
                 self.bar.suspend(|| writeln!(errors, "{line}"))?;
             }
+        }
+        if *total == 0 {
+            return Ok(());
+        }
+        self.bar.set_length(*total);
+        if self.last.is_none() && !self.is_quiet {
+            self.bar.set_draw_target(ProgressDrawTarget::stderr());
         }
         let is_new_stage = self.last.is_none_or(|(last, _)| last != *stage);
         if is_new_stage {
@@ -265,6 +348,7 @@ fn word(stage: PullStage) -> &'static str {
         PullStage::Downloading => "downloading",
         PullStage::Pausing => "trying again",
         PullStage::Copying => "copying",
+        PullStage::Converting => "converting to GGUF",
         PullStage::Verifying => "verifying",
     }
 }

@@ -3,6 +3,7 @@
 
 mod cache;
 mod history;
+mod settings;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,26 +11,29 @@ use std::time::{Duration, Instant};
 
 use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
-use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::models::tuning::Tuning;
+use bizra_config::{EdgeConfig, Engine};
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
 use bizra_domain::inference::tools::AnswerFormat;
 use bizra_domain::inference::{
-    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
+    AnswerPiece, BackendError, Footprint, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
 };
 use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
+use bizra_engine::peek::Peek;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{mpsc, watch};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext};
 use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
-use crate::actors::backend::{Broken, NO_DECISIONS, Partial, answer, begin};
+use crate::actors::backend::edge::settings::{EdgeSettings, server_of};
+use crate::actors::backend::{Broken, Partial, answer, begin, wrong_form};
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::event::Events;
@@ -42,80 +46,43 @@ pub const NAME: &str = "edge";
 #[derive(Clone, Debug)]
 pub struct EdgeBackend {
     cache: Arc<ModelCache>,
-    limits: GenerateLimits,
-    places: Arc<Semaphore>,
-    parallel: usize,
-}
-
-/// Which models there are, and what they may take.
-#[derive(Clone, Debug)]
-pub struct Setup {
-    /// GGUF files, the default first; without any, the model inside the program is the default.
-    pub models: Vec<PathBuf>,
-    /// The data directory, in whose folder `models` there may be more of them.
-    pub data_dir: Option<PathBuf>,
-    /// Runs files; without it the built-in engine does.
-    pub server: Option<LlamaServerSettings>,
-    /// Bytes that the weights in memory may take together.
-    pub memory_bytes: u64,
-    /// Requests that compute at a time; further ones wait.
-    pub parallel: usize,
-    /// What one request may use.
-    pub limits: GenerateLimits,
 }
 
 impl EdgeBackend {
-    /// A backend for these models.
-    pub fn with(setup: Setup) -> Self {
-        let named = setup.models.into_iter().map(ModelSource::Path).collect();
-        let tuning = setup.data_dir.as_deref().map(Tuning::read).unwrap_or_default();
-        let catalogue = LocalModels::new(named, setup.data_dir);
-        Self {
-            cache: Arc::new(ModelCache::new(
-                catalogue,
-                setup.server,
-                tuning,
-                setup.memory_bytes,
-                setup.limits,
-                setup.parallel,
-            )),
-            limits: setup.limits,
-            places: Arc::new(Semaphore::new(setup.parallel)),
-            parallel: setup.parallel,
-        }
-    }
-
-    /// A backend for the GGUF file at `path`, or for the model inside the program, whatever memory
-    /// that takes. At most `parallel` requests compute at a time; further ones wait behind the
-    /// address.
-    pub fn new(path: Option<&Path>, parallel: usize, limits: GenerateLimits) -> Self {
-        let models = path.map(Path::to_owned).into_iter().collect();
-        let (server, memory_bytes) = (None, u64::MAX);
-        Self::with(Setup { models, data_dir: None, server, memory_bytes, parallel, limits })
-    }
-
-    /// What the configuration asks for, with the models in `data_dir`.
-    pub fn from_config(config: &bizra_config::EdgeConfig, data_dir: PathBuf) -> Self {
-        let memory_bytes = match config.memory_bytes {
+    /// A backend for the models that `config` names, those in `data_dir`, and the embedding model in the folder `encoder`.
+    pub fn with(
+        config: &EdgeConfig,
+        data_dir: Option<PathBuf>,
+        encoder: Option<PathBuf>,
+        limits: GenerateLimits,
+    ) -> Self {
+        let ram_bytes = match config.memory_bytes {
             // The rest is for what requests remember, and for the rest of the machine.
             0 => {
                 machine::read().memory_available().map_or(MEMORY_BYTES_BLIND, |bytes| bytes / 4 * 3)
             }
             bytes => bytes,
         };
-        info!(actor = NAME, memory_bytes, "memory for models");
-        let server = LlamaServerSettings::from_config(config, &data_dir);
-        // The built-in engine uses every core for each.
-        let parallel = server.as_ref().map_or(config.parallel.max(1), |server| server.parallel);
-        let models = config.model.iter().chain(&config.models).cloned().collect();
-        Self::with(Setup {
-            models,
-            data_dir: Some(data_dir),
-            server,
-            memory_bytes,
+        info!(actor = NAME, memory_bytes = ram_bytes, "memory for models");
+        let named =
+            config.model.iter().chain(&config.models).cloned().map(ModelSource::Path).collect();
+        let catalogue = LocalModels::new(named, data_dir.clone()).with_encoder(encoder);
+        let tuning = data_dir.as_deref().map(Tuning::read).unwrap_or_default();
+        let settings = EdgeSettings { config: config.clone(), ram_bytes, limits, tuning };
+        Self { cache: Arc::new(ModelCache::new(catalogue, data_dir, settings)) }
+    }
+
+    /// A backend with the built-in engine for the GGUF file at `path`, or for the model inside the program, whatever memory
+    /// that takes. At most `parallel` requests compute at a time; further ones wait behind the address.
+    pub fn new(path: Option<&Path>, parallel: usize, limits: GenerateLimits) -> Self {
+        let config = EdgeConfig {
+            model: path.map(Path::to_owned),
+            engine: Engine::BuiltIn,
+            memory_bytes: u64::MAX,
             parallel,
-            limits: GenerateLimits::default(),
-        })
+            ..EdgeConfig::default()
+        };
+        Self::with(&config, None, None, limits)
     }
 
     /// The same, which publishes the failures and restarts of its engines as those of actors are.
@@ -125,14 +92,14 @@ impl EdgeBackend {
         self
     }
 
-    /// Requests that it works on at once.
-    pub fn parallel(&self) -> usize {
-        self.parallel
+    /// Requests that it works on at once; more when llama.cpp is installed while the node runs.
+    pub fn parallel(&self) -> watch::Receiver<usize> {
+        self.cache.parallel.subscribe()
     }
 
     async fn generate(
         self,
-        request: InferenceRequest,
+        mut request: InferenceRequest,
         pieces: Option<mpsc::Sender<AnswerPiece>>,
         deadline: Deadline,
     ) -> Result<Generated, BackendError> {
@@ -144,24 +111,41 @@ impl EdgeBackend {
         let is_able = |seen: &FoundModel| {
             (!has_tools || calls_tools(seen))
                 && (!has_images || seen.projector.is_some())
-                && decides(seen) == is_decision
+                && seen.serves(request.form)
         };
         if request.model.is_none() && !is_able(&seen) {
-            // Whoever names none and brings tools wants one that calls them; pictures, one that sees; typed questions,
-            // one that decides, and nobody else does.
+            // Whoever names no model wants one that can do what the request needs.
             let listed = self.cache.list().await.into_iter().map(|(other, _)| other);
-            let mut able = listed.filter(|it| self.cache.has_server(it) && is_able(it));
+            let mut able = listed.filter(|it| {
+                (it.server.is_some() || !has_tools && it.stamp.is_some()) && is_able(it)
+            });
             seen = able.next().unwrap_or(seen);
         }
-        seen.role = self.cache.role_for(&seen, &request);
-        self.can_serve(&request, &seen)?;
-        let place = self.places.acquire().await;
+        if !seen.serves(request.form) {
+            return Err(wrong_form(&seen.name, request.form));
+        }
+        if let (Some(suffix), Ok(Some([before, after, middle]))) =
+            (request.suffix.take(), seen.peek.as_ref().map(|it| &it.infill_tokens))
+        {
+            (request.prompt, request.form) =
+                (format!("{before}{}{after}{suffix}{middle}", request.prompt), Form::Completion);
+        }
+        // A member checks an answer against the parameters that it sent.
+        let sampling = self
+            .cache
+            .settings
+            .sampling(&seen, &request.sampling)
+            .filter(|_| !request.is_from_peer && !request.form.is_task());
+        request.sampling = sampling.clone().unwrap_or(request.sampling);
+        seen.role = self.cache.role_for(&seen, &request).await;
+        can_serve(&request, &seen)?;
+        let place = self.cache.places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&seen.name, &request, pieces.as_ref()).await?;
         let (mut suspicion, arrival) = (0, Timestamp::now());
         let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
         let mut generated = loop {
-            let lease = self.cache.take(&seen).await?;
+            let lease = self.cache.take(&seen, request.load.keep_alive).await?;
             let LoadedModel { engine, digest } = &lease.model;
             let asked = engine.begin(resumed.as_ref().unwrap_or(&request), arrival);
             let broken = match partial.receive(asked, &seen.name, deadline).await {
@@ -234,6 +218,7 @@ impl EdgeBackend {
         };
         // As it is listed: another model here may have the same name of its own.
         generated.model = seen.name;
+        generated.sampling = sampling.map(Box::new);
         Ok(generated)
     }
 
@@ -259,65 +244,24 @@ impl EdgeBackend {
         fit.map(Some).map_err(|error| failed(error.to_string()))
     }
 
-    /// Whether the model can do what the request needs.
-    fn can_serve(&self, request: &InferenceRequest, seen: &FoundModel) -> Result<(), BackendError> {
-        let may_call = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
-        let has_grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
-        let has_server = self.cache.has_server(seen);
-        // Only the built-in engine can tell the number of weights.
-        let is_foreign = seen.peek.as_ref().is_ok_and(|peek| peek.parameters.is_none());
-        let (field, reason) = if request.form == Form::Decision && !decides(seen) {
-            ("questions", NO_DECISIONS)
-        } else if request.form == Form::Decision && !has_server {
-            (
-                "questions",
-                "the built-in engine answers no typed questions; run bizra engine install",
-            )
-        } else if seen.role == EngineRole::PromptLogprobs && is_foreign {
-            (
-                "echo",
-                "only llama.cpp runs it, which gives no log probabilities of a prompt (echo); choose a model of \
-                 the architecture llama, qwen2 or qwen3",
-            )
-        } else if request.has_images() && !(has_server && seen.projector.is_some()) {
-            (
-                "images",
-                "it cannot be shown pictures: that takes llama.cpp and the model's projector, a file mmproj*.gguf \
-                 beside it",
-            )
-        } else if has_grammar && !has_server {
-            (
-                "grammar",
-                "the built-in engine knows no grammars, only JSON schemas; run bizra engine install",
-            )
-        } else if may_call && !calls_tools(seen) {
-            (
-                "tools",
-                "its chat template knows no tools, so that it calls one only if it has to (tool_choice); \
-                 choose a model that was taught to call them, such as Qwen 3, Llama 3.1 or gpt-oss",
-            )
-        } else if may_call && !has_server {
-            (
-                "tools",
-                "with the built-in engine it calls a tool only if it has to (tool_choice); run bizra engine install",
-            )
-        } else {
-            return Ok(());
-        };
-        Err(BackendError::Unable { field, reason: format!("{}: {reason}", seen.name) })
-    }
-
     fn info(&self, seen: FoundModel, standing: ModelState) -> ModelInfo {
         let is_demo = matches!(seen.source, ModelSource::Embedded { .. });
-        let calls_tools = self.cache.has_server(&seen) && calls_tools(&seen);
-        let reads_images = self.cache.has_server(&seen) && seen.projector.is_some();
-        let decides = self.cache.has_server(&seen) && decides(&seen);
-        let peek = seen.peek.clone().ok();
+        let has_server = seen.server.is_some();
+        let (calls_tools, reads_images) =
+            (has_server && calls_tools(&seen), seen.projector.is_some());
+        let (peek, settings) = (seen.peek.clone().ok(), &self.cache.settings);
+        let mut forms = peek.as_ref().map(Peek::forms).unwrap_or_default();
+        forms.retain(|form| has_server || *form != Form::Decision);
+        let bytes = peek.as_ref().map_or(0, |peek| settings.loaded_bytes(&seen, peek));
+        let left = if let ModelState::Loaded(left) = standing { left } else { None };
+        let footprint = Footprint {
+            file_bytes: seen.stamp.map_or(bytes, |stamp| stamp.bytes()),
+            bytes,
+            gpu_bytes: settings.memory(&seen).gpu_share(bytes),
+            expires_ms: left.map(|left| clock::shown_ms() + left.as_millis() as u64),
+        };
         let no_chat = peek.as_ref().and_then(|peek| peek.no_chat.clone());
-        let context = peek.as_ref().map(|peek| {
-            let own = self.cache.context_tokens(&seen, peek);
-            own.unwrap_or(peek.context_length.min(self.limits.context_tokens_max))
-        });
+        let context = peek.as_ref().map(|peek| settings.context_tokens(&seen, peek));
         ModelInfo {
             name: seen.name,
             aliases: seen.aliases,
@@ -327,10 +271,11 @@ impl EdgeBackend {
             quantization: peek.and_then(|peek| peek.quantization),
             context_length: context,
             is_available: !matches!(standing, ModelState::Broken(_)),
-            is_loaded: standing == ModelState::Loaded,
+            is_loaded: matches!(standing, ModelState::Loaded(_)),
             calls_tools,
             reads_images,
-            decides,
+            forms,
+            footprint,
             is_demo,
             last_seen_ms: clock::shown_ms(),
             note: match standing {
@@ -345,14 +290,52 @@ impl EdgeBackend {
     }
 }
 
+/// Whether the model can do what the request needs.
+fn can_serve(request: &InferenceRequest, seen: &FoundModel) -> Result<(), BackendError> {
+    let may_call = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
+    let has_grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
+    let has_server = server_of(seen).is_some();
+
+    let is_foreign = seen.peek.as_ref().is_ok_and(|peek| peek.needs_server.is_some());
+    let (field, reason) = if request.form == Form::Decision && !has_server {
+        ("questions", "the built-in engine answers no typed questions; run bizra engine install")
+    } else if seen.role == EngineRole::BuiltIn && is_foreign {
+        (
+            "echo",
+            "only llama.cpp runs it, which gives no log probabilities of a prompt (echo); choose a model of \
+                 the architecture llama, qwen2 or qwen3",
+        )
+    } else if request.has_images() && !(has_server && seen.projector.is_some()) {
+        (
+            "images",
+            "it cannot be shown pictures: that takes llama.cpp and the model's projector, a file mmproj*.gguf \
+                 beside it",
+        )
+    } else if has_grammar && !has_server {
+        (
+            "grammar",
+            "the built-in engine knows no grammars, only JSON schemas; run bizra engine install",
+        )
+    } else if may_call && !calls_tools(seen) {
+        (
+            "tools",
+            "its chat template knows no tools, so that it calls one only if it has to (tool_choice); \
+                 choose a model that was taught to call them, such as Qwen 3, Llama 3.1 or gpt-oss",
+        )
+    } else if may_call && !has_server {
+        (
+            "tools",
+            "with the built-in engine it calls a tool only if it has to (tool_choice); run bizra engine install",
+        )
+    } else {
+        return Ok(());
+    };
+    Err(BackendError::Unable { field, reason: format!("{}: {reason}", seen.name) })
+}
+
 /// Whether a model was taught to call tools, as far as its chat template tells.
 fn calls_tools(seen: &FoundModel) -> bool {
     seen.peek.as_ref().is_ok_and(|peek| peek.knows_tools)
-}
-
-/// Whether it is a decision model.
-fn decides(seen: &FoundModel) -> bool {
-    seen.peek.as_ref().is_ok_and(|peek| peek.decides)
 }
 
 /// A request is given up when engines have ended twice before its first token, or four times after it.
@@ -384,12 +367,13 @@ const MEMORY_BYTES_BLIND: u64 = 2 << 30;
 
 impl Actor for EdgeBackend {
     type Msg = BackendMsg;
-    type State = ();
+    /// The task that unloads idle models.
+    type State = AbortOnDropHandle<()>;
     const STARTS_AT_ONCE: bool = true;
 
-    async fn start(&self) -> Result<(), Failure> {
+    async fn start(&self) -> Result<Self::State, Failure> {
         self.cache.open();
-        Ok(())
+        Ok(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.cache).unload_idle())))
     }
 
     fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
@@ -400,7 +384,7 @@ impl Actor for EdgeBackend {
         &self,
         message: BackendMsg,
         context: MessageContext,
-        (): &mut (),
+        _: &mut Self::State,
     ) -> Result<(), Failure> {
         match message {
             BackendMsg::Models { reply } => {
@@ -408,6 +392,17 @@ impl Actor for EdgeBackend {
                 context.spawn(async move {
                     let listed = backend.cache.list().await.into_iter();
                     reply.send(Some(listed.map(|(seen, at)| backend.info(seen, at)).collect()));
+                });
+            }
+            BackendMsg::KeepAlive { model, keep_alive, mut reply } => {
+                let cache = Arc::clone(&self.cache);
+                context.spawn(async move {
+                    let work = async {
+                        cache.keep_alive(cache.find(Some(&model)).await?, keep_alive).await
+                    };
+                    if let Some(outcome) = unless_abandoned(&mut reply, work).await {
+                        reply.send(outcome);
+                    }
                 });
             }
             BackendMsg::Check { request, answer, model, model_digest, mut reply } => {

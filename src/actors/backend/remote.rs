@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use bizra_backends::model_server::configured::{Configured, SetupError};
 use bizra_backends::model_server::{ModelServer, ServerKind};
-use bizra_backends::upstream::Description;
+use bizra_backends::upstream::{Description, forms};
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::AnswerFormat;
 use bizra_domain::inference::{
-    AnswerPiece, BackendError, Generated, InferenceRequest, ModelInfo, Tier, WaitStage,
+    AnswerPiece, BackendError, Generated, InferenceRequest, KeepAlive, ModelInfo, Tier, WaitStage,
 };
 use bizra_os::clock;
 use bizra_store::{RowBatch, RowTable, Store, StoreError};
@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::actors::backend::{Broken, NO_DECISIONS, Partial, answer, begin};
+use crate::actors::backend::{Broken, Partial, answer, begin, wrong_form};
 use crate::messages::addr::Deadline;
 use crate::messages::backend::BackendMsg;
 
@@ -144,15 +144,18 @@ impl RemoteBackend {
         let known = store.row::<KnownModels>(RowTable::Servers, self.name())?;
         let names =
             known.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
-        let models =
-            names.map(|name| Description { name, can_chat: true, ..Description::default() });
+        let models = names.map(|name| Description {
+            name,
+            forms: forms(&[(Form::Chat, true)]),
+            ..Description::default()
+        });
         self.seen.send_modify(|seen| seen.models = models.collect());
         Ok(Self { store: Some(Arc::clone(store)), ..self })
     }
 
     async fn remember(&self, before: &[Description], now: &[Description]) {
         let names = |models: &[Description]| -> Vec<String> {
-            models.iter().filter(|it| it.can_chat).map(|it| it.name.clone()).collect()
+            models.iter().filter(|it| it.serves(Form::Chat)).map(|it| it.name.clone()).collect()
         };
         let Some(store) = self.store.as_ref().filter(|_| names(before) != names(now)) else {
             return;
@@ -287,10 +290,10 @@ impl RemoteBackend {
         let (needs_more, decides) = (has_tools || has_images, request.form == Form::Decision);
         let is_able = |model: &Description| {
             if decides {
-                return model.decides;
+                return model.serves(Form::Decision);
             }
             let is_enough = !has_tools || model.calls_tools;
-            model.can_chat && is_enough && (!has_images || model.reads_images)
+            model.serves(Form::Chat) && is_enough && (!has_images || model.reads_images)
         };
         let chosen = match &self.settings.model {
             // Whoever names none and brings tools wants one that calls them; pictures, one that sees.
@@ -305,7 +308,7 @@ impl RemoteBackend {
             None => seen
                 .models
                 .iter()
-                .find(|model| model.can_chat)
+                .find(|model| model.serves(Form::Chat))
                 .ok_or_else(|| "has no model that answers prompts; pull one".to_owned()),
         };
         chosen.map_err(|reason| BackendError::Unavailable(format!("{} {reason}", self.title())))
@@ -318,13 +321,13 @@ impl RemoteBackend {
         model: &Description,
     ) -> Result<(), BackendError> {
         let is_ollama = self.server.kind() == ServerKind::Ollama;
+        // Not every server of OpenAI's interface says what its models are.
+        if is_ollama && !model.serves(request.form) {
+            return Err(wrong_form(&model.name, request.form));
+        }
         let of_prompt = request.logprobs.is_some_and(|wanted| wanted.has_prompt);
         let grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
         let (field, reason) = match &request.tools {
-            // Not every server of OpenAI's interface says what its models are.
-            _ if is_ollama && request.form == Form::Decision && !model.decides => {
-                ("questions", NO_DECISIONS)
-            }
             _ if request.has_images() && !model.reads_images => {
                 ("images", "cannot be shown pictures")
             }
@@ -405,20 +408,22 @@ impl RemoteBackend {
             }
         };
         let no_logprobs = "gives no log probabilities";
+        let is_plain = matches!(request.form, Form::Chat | Form::Completion);
         let failure = |error| match error {
             ServerError::Rejected { reason, .. }
                 if request.logprobs.is_some() && reason.contains("logprobs") =>
             {
                 self.unable("logprobs", model, &format!("{no_logprobs}: {reason}"))
             }
-            ServerError::Rejected { status: 404 | 405, .. } if request.form == Form::Decision => {
-                self.unable("questions", model, NO_DECISIONS)
+            ServerError::Rejected { status: 404 | 405, .. } if !is_plain => {
+                wrong_form(&model.name, request.form)
             }
             // llama.cpp's says so with status 501.
             ServerError::Refused(reason)
-                if request.form == Form::Decision && reason.contains("decision") =>
+                if !is_plain
+                    && ["decision", "not support"].iter().any(|it| reason.contains(it)) =>
             {
-                self.unable("questions", model, NO_DECISIONS)
+                wrong_form(&model.name, request.form)
             }
             // llama.cpp's says so with status 500.
             ServerError::Rejected { reason, .. } | ServerError::Refused(reason)
@@ -435,11 +440,45 @@ impl RemoteBackend {
             }
             Broken::Server { error, .. } => failure(error),
         })?;
+        if self.server.kind() == ServerKind::Ollama
+            && (!model.is_loaded || request.load.keep_alive.is_some())
+        {
+            // The list of loaded models has changed.
+            self.doubt.notify_one();
+        }
         let has_none = received.end.logprobs.is_empty() && !received.text.is_empty();
         if request.logprobs.is_some() && has_none {
             return Err(self.unable("logprobs", model, no_logprobs));
         }
         Ok(received.into_generated(&request, model.name.clone(), model.digest.clone(), None))
+    }
+
+    async fn keep_alive(
+        &self,
+        name: &str,
+        keep_alive: Option<KeepAlive>,
+    ) -> Result<(), BackendError> {
+        let seen = self.seen().await;
+        let model =
+            seen.models.iter().find(|it| it.name == name).ok_or_else(|| unknown(name, &seen))?;
+        let can = self
+            .server
+            .keep_alive(model, keep_alive)
+            .await
+            .map_err(|error| self.failure(error, &seen))?;
+        if !can && keep_alive == Some(KeepAlive::For(0)) {
+            return Err(self.unable("model", model, "cannot be unloaded from here"));
+        }
+        // So that the next list of loaded models shows it. Ollama answers before it has unloaded a model.
+        self.probe().await;
+        if keep_alive == Some(KeepAlive::For(0)) {
+            let unloaded = |it: &Description| Description {
+                is_loaded: it.is_loaded && it.name != name,
+                ..it.clone()
+            };
+            self.seen.send_modify(|seen| seen.models = seen.models.iter().map(unloaded).collect());
+        }
+        Ok(())
     }
 
     /// What the router is told of a failure of the server.
@@ -494,18 +533,19 @@ impl RemoteBackend {
             parameters: model.parameters,
             quantization: model.quantization.clone(),
             context_length: model.context_length,
-            is_available: seen.sight == ServerSight::Present && (model.can_chat || model.decides),
+            is_available: seen.sight == ServerSight::Present && !model.forms.is_empty(),
             is_loaded: seen.sight == ServerSight::Present && model.is_loaded,
             calls_tools: model.calls_tools,
             reads_images: model.reads_images,
-            decides: model.decides,
+            forms: model.forms.clone(),
+            footprint: model.footprint,
             last_seen_ms: seen.at_ms,
             note: match &seen.sight {
                 ServerSight::Absent { reason, .. } => Some(format!("the server {reason}")),
-                _ if model.decides => {
+                _ if model.serves(Form::Decision) => {
                     Some("a decision model: it answers typed questions".to_owned())
                 }
-                _ if !model.can_chat => Some("it does not answer prompts".to_owned()),
+                _ if model.forms.is_empty() => Some("it does not answer prompts".to_owned()),
                 _ => None,
             },
         };
@@ -551,13 +591,18 @@ impl Actor for RemoteBackend {
                 let backend = self.clone();
                 context.spawn(async move { reply.send(backend.infos(&backend.seen().await)) });
             }
+            BackendMsg::KeepAlive { model, keep_alive, reply } => {
+                let backend = self.clone();
+                context
+                    .spawn(async move { reply.send(backend.keep_alive(&model, keep_alive).await) });
+            }
             // What a server has cannot be read.
             BackendMsg::Check { reply, .. } => reply.send(Ok(None)),
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let (name, backend) = (self.name().to_owned(), self.clone());
                 let give_up = context.deadline();
                 context.spawn(async move {
-                    let work = backend.generate(*request, pieces.clone(), until);
+                    let work = Box::pin(backend.generate(*request, pieces.clone(), until));
                     answer(&name, reply, pieces, give_up, work).await;
                 });
             }

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bizra_domain::gossip::roster::{Member, MemberCard, Roster, RosterChange, transport_key};
-use bizra_domain::gossip::wire::{Answer, MEMBERSHIP, PeerState, Question, SharedModel, WORK};
+use bizra_domain::gossip::wire::{
+    Answer, COPY, MEMBERSHIP, PeerState, Question, SharedModel, WORK,
+};
 use bizra_domain::gossip::{FederationError, PeerTrouble};
 use bizra_gates::constitution::document::Penalty;
 use bizra_gates::score::Score;
@@ -63,8 +65,8 @@ impl Federation {
                 }
                 continue;
             };
-            let (Ok(mut questions), Ok(mut prompts)) =
-                (network.accept(MEMBERSHIP), network.accept(WORK))
+            let (Ok(mut questions), Ok(mut prompts), Ok(mut copies)) =
+                (network.accept(MEMBERSHIP), network.accept(WORK), network.accept(COPY))
             else {
                 return;
             };
@@ -90,6 +92,15 @@ impl Federation {
                         {
                             let work = Arc::clone(&self).work(peer_id, frames);
                             tasks.spawn(work.map(|()| drop(visit)));
+                        }
+                    }
+                    copy = copies.next() => {
+                        let Some((peer_id, frames)) = copy else { return };
+                        if let Some(visit) = self.admit_stream(&mut visitors, &peer_id, false)
+                            && tasks.len() < STREAMS_MAX
+                        {
+                            let copy = Arc::clone(&self).copy(peer_id, frames);
+                            tasks.spawn(copy.map(|()| drop(visit)));
                         }
                     }
                     Some(bad) = reports.recv() => {

@@ -25,6 +25,9 @@ use crate::messages::inference_router::Progress;
 /// Pieces of text that wait for a slow network. Then the model waits.
 const PIECES_MAX: usize = 32;
 
+/// Vectors in one frame: 2.8 MB at the most dimensions.
+const FRAME_VECTORS: usize = 32;
+
 /// When to ask again a node that is busy.
 const BUSY_WAIT_MS: u64 = 1000;
 
@@ -102,6 +105,9 @@ impl Federation {
         }
         let failed = |reason: String| WorkFailure::Failed { reason };
         let answer = answer.map_err(|error| failed(error.to_string()))??;
+        for vectors in answer.generated.vectors.chunks(FRAME_VECTORS) {
+            frames.send(&WorkPiece::Vectors(vectors.to_vec())).await.map_err(|_| left())?;
+        }
         let envelope = WorkPiece::Envelope(answer.envelope.to_value());
         frames.send(&envelope).await.map_err(|error| failed(error.to_string()))
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_domain::inference::route::RouteStep;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{
     AnswerPiece, Attempt, BackendError, Blame, Generated, InferenceError, InferenceRequest, Tier,
     WaitStage, estimate,
@@ -15,8 +16,9 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{Instrument, debug};
 
+use crate::actors::inference_router::listing::ModelLists;
 use crate::actors::inference_router::pool::{BackendPool, CallPermit, NotAdmitted};
-use crate::actors::inference_router::{BackendAddr, NAME};
+use crate::actors::inference_router::{BackendAddr, InferenceRouterActor, NAME};
 use crate::messages::accounts::{Bill, TokenHold};
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::inference_router::Progress;
@@ -35,6 +37,7 @@ const CANARY_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Attempts<'r> {
     pool: &'r BackendPool,
+    listing: &'r ModelLists,
     request: &'r InferenceRequest,
     hold: &'r Arc<TokenHold>,
     /// Who was asked last, as the ledger names it.
@@ -73,7 +76,7 @@ pub(super) struct Attempts<'r> {
 
 impl<'r> Attempts<'r> {
     pub(super) fn new(
-        pool: &'r BackendPool,
+        router: &'r InferenceRouterActor,
         request: &'r InferenceRequest,
         hold: &'r Arc<TokenHold>,
         progress: Option<mpsc::Sender<Progress>>,
@@ -81,7 +84,8 @@ impl<'r> Attempts<'r> {
         deadline: Deadline,
     ) -> Self {
         Self {
-            pool,
+            pool: &router.pool,
+            listing: &router.listing,
             request,
             hold,
             machine: String::new(),
@@ -263,8 +267,14 @@ impl<'r> Attempts<'r> {
             )
             .instrument(span.clone());
         self.machine = backend.addr.machine();
-        let (mut model, mut input, mut output) =
-            (request.model.clone().unwrap_or_default(), estimate::prompt_tokens(request), 0);
+        let (mut model, mut output) = (request.model.clone().unwrap_or_default(), 0);
+        let mut input = match Task::of(request) {
+            Some(task) => estimate::task_tokens(
+                &task,
+                self.listing.context_length(index, &model).unwrap_or(usize::MAX),
+            ),
+            None => estimate::prompt_tokens(request),
+        };
         // Or whoever hangs up before the last token would never pay.
         let owe = |model: &str, input, output| {
             self.hold
@@ -313,7 +323,8 @@ impl<'r> Attempts<'r> {
     /// The health of a backend, by a request of the node's own. No status tells a broken server from a prompt that
     /// breaks it, and one user's prompts must not open the breaker for everybody.
     async fn canary(&self, index: usize) -> Blame {
-        let Ok(request) = InferenceRequest::canary(self.request.model.clone()) else {
+        let Ok(request) = InferenceRequest::canary(self.request.model.clone(), self.request.form)
+        else {
             return Blame::None;
         };
         // Not the caller's deadline, which the caller could make too short for any answer.

@@ -64,6 +64,11 @@ impl ModelLists {
         lock(&self.seen[index]).is_listed
     }
 
+    /// The context length in tokens of a model of the backend at `index`, as it was last listed.
+    pub(super) fn context_length(&self, index: usize, model: &str) -> Option<usize> {
+        find_model(&lock(&self.seen[index]).models, model)?.context_length
+    }
+
     /// Who is there changes from one moment to the next, and costs nothing to ask.
     fn note_peers(&self, now: Instant) {
         for (backend, seen) in self.backends.iter().zip(self.seen.iter()) {
@@ -86,12 +91,18 @@ impl ModelLists {
         }
         let stock = |seen: &Mutex<CachedModels>| {
             let seen = lock(seen);
-            match &seen.models[..] {
-                [] if !seen.is_listed => Stock::Unavailable,
-                [] => Stock::Nothing,
-                [first, ..] if first.is_demo => Stock::Demo,
-                models if models.iter().any(|model| model.is_available) => Stock::Models,
-                _ => Stock::Unavailable,
+            let mut models = seen.models.iter().filter(|model| !model.is_encoder()).peekable();
+            match models.peek() {
+                None if !seen.is_listed => Stock::Unavailable,
+                None => Stock::Nothing,
+                Some(first) if first.is_demo => Stock::Demo,
+                Some(_) => {
+                    if models.any(|model| model.is_available) {
+                        Stock::Models
+                    } else {
+                        Stock::Unavailable
+                    }
+                }
             }
         };
         self.seen.iter().map(stock).collect()

@@ -129,9 +129,8 @@ impl InferenceRouterActor {
         let (conversation, hold) = (ConversationKey::of(&request), hold.free_of_charge());
         let plan =
             self.plan(&mut request, hold.client, conversation, self.pool.begin(), deadline).await?;
-        let (_, answer) = Attempts::new(&self.pool, &request, &hold, None, deadline, deadline)
-            .run(&plan.steps)
-            .await?;
+        let (_, answer) =
+            Attempts::new(self, &request, &hold, None, deadline, deadline).run(&plan.steps).await?;
         let probability = probability(&answer.text)
             .ok_or_else(|| InferenceError::Format("it has no probability".to_owned()))?;
         let reading = MeaningReading {

@@ -8,10 +8,11 @@ use bizra_domain::gossip::wire::{SharedModel, WORK, WorkPiece, WorkRequest};
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::recorded::RecordedAnswer;
 use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::task::{DIMENSIONS_MAX, INPUTS_MAX, Vector, vectors_digest};
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
-    AnswerPiece, BackendError, FinishReason, Generated, InferenceRequest, ModelInfo, Tier,
-    WaitStage, estimate,
+    AnswerPiece, BackendError, FinishReason, Footprint, Generated, InferenceRequest, ModelInfo,
+    Tier, WaitStage, estimate,
 };
 use bizra_os::clock;
 use bizra_p2p::link::{BadAnswer, PeerLink, PeerPlace, ProvenAnswer};
@@ -38,6 +39,10 @@ const LOOK_PAUSE: Duration = Duration::from_secs(5);
 const NEW_KEY_WAIT: Duration = Duration::from_secs(8);
 const NEW_KEY_PAUSE: Duration = Duration::from_millis(50);
 
+/// The forms of request that are sent to members.
+const SHARED_FORMS: [Form; 5] =
+    [Form::Chat, Form::Completion, Form::Infill, Form::Embedding, Form::Rerank];
+
 /// The models of whoever has the place.
 pub(super) fn models(place: &PeerPlace) -> Vec<ModelInfo> {
     let Some(link) = place.link() else { return Vec::new() };
@@ -53,7 +58,11 @@ pub(super) fn models(place: &PeerPlace) -> Vec<ModelInfo> {
         is_loaded: model.is_loaded,
         calls_tools: model.calls_tools,
         reads_images: false,
-        decides: false,
+        forms: SHARED_FORMS
+            .into_iter()
+            .filter(|form| model.forms.iter().any(|name| name == form.as_str()))
+            .collect(),
+        footprint: Footprint::default(),
         is_demo: false,
         last_seen_ms: link.seen_ms,
         note: Some(format!("on {}", link.name)),
@@ -80,7 +89,7 @@ pub(super) async fn generate(
         ("questions", request.form == Form::Decision),
     ];
     if let Some((field, _)) = unasked.into_iter().find(|(_, is_wanted)| *is_wanted) {
-        let reason = format!("{}: other nodes are asked for text and nothing else", link.name);
+        let reason = format!("{}: other nodes are not asked for {field}", link.name);
         return Err(BackendError::Unable { field, reason });
     }
     let mut drawn = [0; 16];
@@ -108,11 +117,14 @@ pub(super) async fn generate(
     };
     let late = BackendError::Timeout { backend: place.name().to_owned(), stage: WaitStage::Total };
     let answer = tokio::time::timeout_at(until.instant(), answer).await.unwrap_or(Err(late))?;
-    let Received { shown, first, envelope } = answer;
+    let Received { shown, first, envelope, vectors } = answer;
+    let vectors_hash = (!vectors.is_empty()).then(|| vectors_digest(&vectors).to_hex());
     let asked = asked(request).map_err(|error| failed(place, error.to_string()))?;
     let key = signer(place, &link, &envelope).await;
     // Reads up to two mebibytes.
-    let proven = run_blocking(move || prove(&envelope, id, &key, &asked, shown.as_deref()));
+    let proven = run_blocking(move || {
+        prove(&envelope, id, &key, &asked, shown.as_deref(), vectors_hash.as_deref())
+    });
     let (verified, payload, envelope) = proven.await.map_err(|reason| {
         place.report(BadAnswer { peer_id: link.peer_id.clone(), reason: reason.clone() });
         BackendError::PeerFailed(format!("the answer of {} is not believed: {reason}", link.name))
@@ -121,6 +133,7 @@ pub(super) async fn generate(
     offer(place, &link, request, &payload, envelope);
     let parent = Parent { id: verified.id, content_hash: *verified.content_hash.as_bytes() };
     let mut generated = generated(&payload, parent, first.unwrap_or(duration), duration);
+    generated.vectors = vectors;
     // The counts are the member's claim, and are charged to the caller.
     let output_max =
         estimate::answer_tokens_max(&generated.text, &generated.calls).min(request.max_tokens);
@@ -138,7 +151,9 @@ fn offer(
     envelope: Vec<u8>,
 ) {
     // Thoughts come before the text, and only their author has them.
-    if payload.get("thoughts_hash").is_some() {
+    if payload.get("thoughts_hash").is_some()
+        || !matches!(request.form, Form::Chat | Form::Completion)
+    {
         return;
     }
     let Ok(recorded) = RecordedAnswer::read_any(payload) else { return };
@@ -196,6 +211,8 @@ struct Received {
     first: Option<Duration>,
     /// The envelope as it came.
     envelope: Value,
+    /// Results of a task.
+    vectors: Vec<Vector>,
 }
 
 async fn receive(
@@ -208,6 +225,7 @@ async fn receive(
     silence: Duration,
 ) -> Result<Received, BackendError> {
     let (mut shown, mut first) = (pieces.is_some().then(String::new), None);
+    let mut vectors = Vec::new();
     loop {
         match piece {
             WorkPiece::Text(text) if text.is_empty() => {}
@@ -224,8 +242,19 @@ async fn receive(
                     sent.map_err(|_| BackendError::Cancelled)?;
                 }
             }
+            WorkPiece::Vectors(more) => {
+                if vectors.len() + more.len() > INPUTS_MAX
+                    || more.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
+                {
+                    return Err(failed(
+                        place,
+                        "it sends more vectors than any task has".to_owned(),
+                    ));
+                }
+                vectors.extend(more);
+            }
             WorkPiece::Envelope(envelope) => {
-                return Ok(Received { shown, first, envelope });
+                return Ok(Received { shown, first, envelope, vectors });
             }
             WorkPiece::Failed(failure) => return Err(failure.into_backend_error(place.name())),
         }
@@ -242,6 +271,7 @@ fn prove(
     key: &PublicKey,
     asked: &Value,
     shown: Option<&str>,
+    vectors_hash: Option<&str>,
 ) -> Result<(VerifiedEnvelope, Value, Vec<u8>), String> {
     // The id proves that it is fresh, so the member's clock need not agree with ours.
     let made = envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
@@ -260,9 +290,20 @@ fn prove(
         let (said, own) = (payload.get(name), asked.get(name));
         said.map(canonical) == own.map(canonical)
     };
-    let asked_for = ["prompt_hash", "system_hash", "history_hash", "tools_hash", "format_hash"];
+    let asked_for = [
+        "prompt_hash",
+        "system_hash",
+        "history_hash",
+        "tools_hash",
+        "format_hash",
+        "suffix_hash",
+        "form",
+    ];
     if payload["type"] != "inference" || !asked_for.into_iter().all(is_alike) {
         return Err("it answers something else than was asked".to_owned());
+    }
+    if payload["vectors_hash"].as_str() != vectors_hash {
+        return Err("it proves other vectors than were sent".to_owned());
     }
     if shown.is_some_and(|shown| payload["text"] != shown) {
         return Err("it proves another text than was sent".to_owned());
@@ -292,6 +333,8 @@ fn generated(
         thoughts: String::new(),
         stop_sequence: None,
         logprobs: Vec::new(),
+        vectors: Vec::new(),
+        sampling: None,
         model: text("model").unwrap_or_default(),
         model_digest: text("model_digest"),
         prompt_tokens: count("prompt_tokens"),
@@ -343,9 +386,12 @@ mod tests {
         let now = clock::now_ms();
         let honest = sealed(&member, ID, now, &payload);
         let judge = |envelope: &Value, shown| {
-            prove(envelope, ID, member.public_key(), &asked, shown).map(|(_, payload, _)| payload)
+            prove(envelope, ID, member.public_key(), &asked, shown, None)
+                .map(|(_, payload, _)| payload)
         };
         assert_eq!(judge(&honest, Some("yes")), Ok(payload.clone()));
+        let with_vectors = prove(&honest, ID, member.public_key(), &asked, None, Some("aa"));
+        assert!(with_vectors.unwrap_err().contains("other vectors"));
         for skew_ms in [-3_600_000, 45_000] {
             assert!(
                 judge(&sealed(&member, ID, now + skew_ms, &payload), None).is_ok(),

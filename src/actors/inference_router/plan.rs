@@ -3,11 +3,17 @@
 use std::sync::Arc;
 
 use bizra_domain::inference::affinity::ConversationKey;
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::route::{self, Offer, RouteStep, Stock};
-use bizra_domain::inference::{InferenceError, InferenceRequest, ModelInfo, Tier};
+use bizra_domain::inference::{
+    BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
+};
+use bizra_domain::ledger::{Demand, LOCAL, Usage};
 use bizra_domain::rate::ClientAddr;
 
-use crate::actors::inference_router::{Backend, BackendAddr, InferenceRouterActor, is_node_id};
+use crate::actors::inference_router::{
+    Backend, BackendAddr, InferenceRouterActor, is_node_id, unanswered,
+};
 use crate::messages::addr::Deadline;
 
 /// Advice for a prompt that failed here while the pool could have answered it.
@@ -74,11 +80,7 @@ impl InferenceRouterActor {
             stocks[index] == Stock::Demo
                 && !route::may_ask_demo(request.tier, backends[index].tier, &stocks, is_alone)
         };
-        let is_allowed = |backend: &Backend| {
-            backend.addr.may_answer(request, rules, members.as_deref())
-                && !(request.is_from_peer && backend.tier == Tier::Pool)
-                && (backend.is_shared || !matches!(client, ClientAddr::Member(_)))
-        };
+        let is_allowed = |backend| self.may_use(backend, request, client, members.as_deref());
         let (has_models, model) = (stocks.contains(&Stock::Models), request.model.as_deref());
         // A first question goes to whoever is free, however often it was asked.
         let conversation = Some(conversation).filter(|_| !request.history.is_empty());
@@ -109,6 +111,120 @@ impl InferenceRouterActor {
             indices.iter().any(|it| matches!(stocks[*it], Stock::Models | Stock::Unavailable));
         let only_demo = (!has_other && (0..backends.len()).any(is_barred)).then_some(away);
         Ok(Plan { steps: steps.into_iter().map(placed).collect(), only_demo, is_kept_local })
+    }
+
+    /// The model for an embedding, rerank or infill request that names none: the first that can serve it, lowest tier first.
+    /// Not whichever backend is free, since the vectors of two models cannot be compared. A model of the pool is chosen only
+    /// where a prompt would go there.
+    pub(super) async fn default_model(
+        &self,
+        request: &InferenceRequest,
+        client: ClientAddr,
+        deadline: Deadline,
+    ) -> Result<String, InferenceError> {
+        let (backends, members) = (self.pool.backends(), self.accounts.members_of(client));
+        let (lists, stocks) =
+            (self.listing.ask(deadline).await, self.listing.stocks(deadline).await);
+        let has_own = backends.iter().zip(stocks).any(|(backend, stock)| {
+            backend.tier != Tier::Pool && matches!(stock, Stock::Models | Stock::Unavailable)
+        });
+        let uses_pool = !has_own
+            || self.pool.rules().overflow
+            || request.tier.is_some()
+            || request.backend.is_some();
+        let allowed = backends
+            .iter()
+            .zip(lists)
+            .filter(|(it, _)| self.may_use(it, request, client, members.as_deref()));
+        let is_able = |it: &ModelInfo| {
+            it.forms.contains(&request.form)
+                && request.tier.is_none_or(|tier| tier == it.tier)
+                && self.accounts.allows(client, it)
+        };
+        let advice =
+            match allowed.flat_map(|(_, models)| models).filter(is_able).min_by_key(|it| it.tier) {
+                Some(it) if it.tier != Tier::Pool || uses_pool => return Ok(it.name),
+                Some(it) => format!("name the model {} to use another machine's, or ", it.name),
+                None => String::new(),
+            };
+        let (what, name) = match request.form {
+            Form::Embedding => ("embedding", "all-minilm"),
+            Form::Rerank => ("rerank", "ms-marco-minilm"),
+            _ => ("fill-in-the-middle", "qwen2.5-coder:1.5b"),
+        };
+        let reason = format!(
+            "there is no {what} model that this request may use; {advice}get one with: bizra models pull {name}"
+        );
+        Err(InferenceError::Unable { field: "model", reason })
+    }
+
+    /// Whether `backend` may serve a request of `client`, whose key allows `members`.
+    fn may_use(
+        &self,
+        backend: &Backend,
+        request: &InferenceRequest,
+        client: ClientAddr,
+        members: Option<&[String]>,
+    ) -> bool {
+        backend.addr.may_answer(request, self.pool.rules(), members)
+            && !(request.is_from_peer && backend.tier == Tier::Pool)
+            && (backend.is_shared || !matches!(client, ClientAddr::Member(_)))
+    }
+
+    /// Loads or unloads a model on the first backend that has it, and returns its listed name.
+    pub(super) async fn keep_alive(
+        &self,
+        client: ClientAddr,
+        model: Option<String>,
+        keep_alive: Option<KeepAlive>,
+        deadline: Deadline,
+    ) -> Result<String, InferenceError> {
+        let mut models = self.listing.ask(deadline).await.concat();
+        models.retain(|it| self.accounts.allows(client, it));
+        let found = match &model {
+            Some(name) => route::find_model(&models, name),
+            None => models
+                .iter()
+                .filter(|it| it.forms.contains(&Form::Chat))
+                .min_by_key(|it| it.is_demo),
+        };
+        let Some(found) = found else {
+            let available = models.into_iter().map(|it| it.name).collect();
+            return Err(InferenceError::UnknownModel {
+                model: model.unwrap_or_default(),
+                tier: None,
+                available,
+            });
+        };
+        // It costs no tokens, and counts as a request of a key that has some left.
+        let demand = Demand { model: None, input_max: 0, output_max: 1 };
+        self.accounts
+            .reserve(client, demand)
+            .await?
+            .bill(LOCAL, &found.name, Usage::default())
+            .paid();
+        let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
+        let outcome = match backend.map(|it| &it.addr) {
+            Some(BackendAddr::Actor(addr)) => addr
+                .keep_alive(deadline, found.name.clone(), keep_alive)
+                .await
+                .map_err(unanswered)?,
+            _ if keep_alive == Some(KeepAlive::For(0)) => Err(BackendError::Unable {
+                field: "model",
+                reason: format!(
+                    "{} runs on a member, whose owner decides when it is unloaded",
+                    found.name
+                ),
+            }),
+            _ => Ok(()),
+        };
+        outcome.map(|()| found.name.clone()).map_err(|error| match error {
+            BackendError::Unable { field, reason } => InferenceError::Unable { field, reason },
+            BackendError::Unusable(reason) => {
+                InferenceError::OutOfService { reason, retry_after: None }
+            }
+            error => InferenceError::Unavailable(error.to_string()),
+        })
     }
 
     /// The names of each backend's models, among which to look for `model`. That becomes the listed name.
@@ -179,14 +295,14 @@ impl InferenceRouterActor {
     /// The backends that the owner's prompt would reach without naming a model or a tier, and that would answer it.
     async fn working(&self, deadline: Deadline) -> Result<(Vec<usize>, Plan), InferenceError> {
         let lists = self.listing.ask(deadline).await;
-        let mut request = InferenceRequest::canary(None)
+        let mut request = InferenceRequest::canary(None, Form::Chat)
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         let conversation = ConversationKey::of(&request);
         let plan = self.plan(&mut request, ClientAddr::V4(0), conversation, 0, deadline).await?;
         let works = |index: usize| {
             // The edge backend has one default model; a server chooses among those that work.
             let count = if self.pool.backends()[index].tier == Tier::Edge { 1 } else { usize::MAX };
-            let mut models = lists[index].iter().take(count);
+            let mut models = lists[index].iter().filter(|it| !it.is_encoder()).take(count);
             self.pool.would_pass(index, None)
                 && models.any(|it| it.is_available && self.pool.would_pass(index, Some(&it.name)))
         };
@@ -228,5 +344,7 @@ fn no_model(away: &[String]) -> String {
             names.join(", ")
         ),
     };
-    format!("{reason}. To get one: bizra models pull qwen2.5-0.5b-instruct")
+    format!(
+        "{reason}. To get one: bizra models pull smollm2-135m-instruct; bizra doctor recommends one for this machine"
+    )
 }

@@ -181,6 +181,10 @@ impl BackendPool {
         known.backends.iter().enumerate().map(standing).collect()
     }
 
+    pub(super) fn set_parallel(&self, index: usize, parallel: usize) {
+        self.known().backends[index].admission.set_parallel(parallel);
+    }
+
     /// Whether the breaker of `model` at the backend would let a request through.
     pub(super) fn would_pass(&self, index: usize, model: Option<&str>) -> bool {
         self.known().breakers.would_pass(index, model, self.now())
@@ -323,7 +327,7 @@ impl BackendPool {
                 tier: backend.tier,
                 is_shared: backend.is_shared,
                 breaker: known.breakers.status(index, now).as_str(),
-                parallel: backend.parallel,
+                parallel: backend_state.admission.parallel(),
                 running: backend_state.admission.running(),
                 queued: backend_state.admission.waiting(),
                 first_token_p50: backend_state.first_tokens.percentile(50),

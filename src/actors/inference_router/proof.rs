@@ -2,6 +2,7 @@
 
 use bizra_domain::inference::conversation::{Form, Role};
 use bizra_domain::inference::logprobs::logprobs_digest;
+use bizra_domain::inference::task::vectors_digest;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{Attempt, Generated, InferenceError, InferenceRequest, Tier};
 use bizra_gates::gate::Receipt;
@@ -94,11 +95,19 @@ impl AnswerProof<'_> {
             let digest = digest.map_err(|error| InferenceError::Failed(error.to_string()))?;
             payload["logprobs_hash"] = digest.to_hex().into();
         }
+        if !generated.vectors.is_empty() {
+            payload["vectors_hash"] = vectors_digest(&generated.vectors).to_hex().into();
+        }
         // Moved in; `json!` would copy them.
         let always = ["prompt_hash", "system_hash", "parameters"];
-        for key in
-            always.into_iter().chain([HISTORY_HASH, FORM, PROMPT_ROLE, TOOLS_HASH, FORMAT_HASH])
-        {
+        for key in always.into_iter().chain([
+            HISTORY_HASH,
+            FORM,
+            PROMPT_ROLE,
+            TOOLS_HASH,
+            FORMAT_HASH,
+            SUFFIX_HASH,
+        ]) {
             if let Some(value) = asked.get_mut(key) {
                 payload[key] = value.take();
             }
@@ -122,7 +131,10 @@ impl Serialize for Receipts<'_> {
 
 /// The hash of the earlier turns ([`InferenceRequest::history_digest`]); absent if there are none.
 const HISTORY_HASH: &str = "history_hash";
-/// `completion` for a text that was continued as it is, `decision` for typed questions; absent for a chat.
+/// The hash of the text after the gap; only of fill-in-the-middle.
+const SUFFIX_HASH: &str = "suffix_hash";
+
+/// The name of the request's [`Form`]; absent for a chat.
 const FORM: &str = "form";
 
 /// The hash of the tools that the model was told of ([`ToolUse::digest`]); absent if there were none.
@@ -179,6 +191,9 @@ pub(super) fn asked(request: &InferenceRequest) -> Result<Value, InferenceError>
         if let Some(digest) = digest {
             asked[key] = digest.to_hex().into();
         }
+    }
+    if let Some(suffix) = &request.suffix {
+        asked[SUFFIX_HASH] = hash(suffix).into();
     }
     if request.form != Form::Chat {
         asked[FORM] = request.form.as_str().into();

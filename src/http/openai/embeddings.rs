@@ -1,329 +1,238 @@
-//! Embeddings as OpenAI's clients ask for them, of the node's embedder.
-
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+//! `/v1/embeddings`, and what the embedding endpoints of other APIs share with it.
 
 use axum::Json;
-use axum::extract::State;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use bizra_domain::embedding::{Embed, EmbedError, EmbedderId};
-use bizra_domain::ledger::{Demand, LOCAL, Usage};
-use bizra_domain::rate::ClientAddr;
-use hyper::StatusCode;
+use bizra_domain::inference::task::{INPUTS_MAX, Task, Vector};
+use bizra_domain::inference::{FinishReason, LoadOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use tokio::time::timeout_at;
 use utoipa::ToSchema;
 
-use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::body::Body;
-use crate::http::error::{ApiError, invalid_at};
-use crate::http::openai::models::AUTO;
+use crate::http::error::{ApiError, invalid_at, invalid_field};
+use crate::http::generation::Generation;
 use crate::http::openapi::forms::EmbeddingInput;
-use crate::messages::addr::Deadline;
-
-/// Texts in one request: as many as OpenAI takes, which is what clients send at a time.
-pub(in crate::http) const INPUTS_MAX: usize = 2048;
-
-/// Bytes that a token of English text has, more or less.
-const TOKEN_BYTES: usize = 4;
+use crate::messages::inference_router::Answer;
 
 /// Texts to embed.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = OpenAiEmbeddingsRequest,
-    examples(json!({ "model": "auto", "input": ["ask before you act", "never mind the cost"] })))]
+#[schema(as = OpenAiEmbeddingsRequest, examples(json!({ "model": "auto", "input": ["ask before you act", "never mind the cost"] })))]
 pub(in crate::http) struct EmbeddingsRequest {
-    /// One text, or several. Tokens are not read.
+    /// One text, or up to 2,048. Token ids are not read.
     #[schema(value_type = EmbeddingInput)]
     input: Value,
-    /// The node's embedder, as `/v1/models` names it, with or without what follows an `@`; `auto`, or
-    /// none, is the same one.
-    #[schema(min_length = 1)]
-    model: Option<String>,
-    /// `float` for numbers, or `base64` for the bytes of 32-bit floats, the lowest first; numbers unless
-    /// told otherwise.
+    /// `float` for numbers (the default), or `base64` for little-endian 32-bit floats.
     #[schema(pattern = "^(float|base64)$")]
     encoding_format: Option<String>,
-    /// Numbers in each vector: as many as the embedder gives.
-    dimensions: Option<i64>,
+    /// Model and shape.
+    #[serde(flatten)]
+    options: EmbeddingOptions,
 }
 
-/// The vectors of the texts, in their order.
+/// Parameters of all embedding endpoints.
+#[derive(Debug, Deserialize, ToSchema)]
+pub(in crate::http) struct EmbeddingOptions {
+    /// An embedding model. With `auto`, or without, it is the first that `/v1/models` lists.
+    #[schema(min_length = 1, max_length = 256)]
+    pub(in crate::http) model: Option<String>,
+    /// Keeps only the first so many numbers of each vector, normalized again. Suits Matryoshka models.
+    #[schema(minimum = 1)]
+    dimensions: Option<i64>,
+    /// Whether an input that exceeds the model's context is cut (the default). Otherwise it is an error.
+    truncate: Option<bool>,
+}
+
+/// One embedding for each input, in order.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = OpenAiEmbeddings, examples(json!({
-    "object": "list",
-    "data": [{ "object": "embedding", "index": 0, "embedding": [0.6, -0.8] }],
-    "model": "bizra-ngram",
-    "usage": { "prompt_tokens": 5, "total_tokens": 5 },
-    "bizra": { "embedder": "bizra-ngram", "version": 1, "dimensions": 2, "tokens_estimated": true },
-})))]
+#[schema(as = OpenAiEmbeddings)]
 pub(in crate::http) struct OpenAiEmbeddings {
     /// Always `list`.
     object: &'static str,
-    /// One of each text.
+    /// The embeddings.
     data: Vec<OpenAiEmbedding>,
-    /// The embedder.
+    /// The model that computed them.
     model: String,
-    /// A guess by the length of the texts.
-    usage: OpenAiEmbeddingUsage,
-    /// What is to be kept with the vectors, so that they are compared only with those of the same
-    /// embedder.
-    bizra: OpenAiEmbedder,
+    /// Tokens that it read.
+    usage: TaskUsage,
+    /// Details and proof.
+    bizra: TaskDetails,
 }
 
-/// The vector of a text, of length 1.
+/// The L2-normalized vector of one input.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiEmbedding)]
 pub(in crate::http) struct OpenAiEmbedding {
     /// Always `embedding`.
     object: &'static str,
-    /// Which text.
+    /// Position of the input.
     index: usize,
     /// The vector.
-    embedding: Vector,
+    embedding: EncodedVector,
 }
 
 /// A vector as numbers, or as the base64 of its bytes.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiVector, examples(json!([0.6, -0.8])))]
 #[serde(untagged)]
-pub(in crate::http) enum Vector {
+pub(in crate::http) enum EncodedVector {
     Numbers(Vec<f32>),
     Base64(String),
 }
 
-/// A guess of tokens.
+/// Tokens that a model read, special tokens included and truncated ones not.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(as = OpenAiEmbeddingUsage)]
-pub(in crate::http) struct OpenAiEmbeddingUsage {
-    /// Of all texts.
+pub(in crate::http) struct TaskUsage {
+    /// Of all inputs.
     prompt_tokens: usize,
     /// The same.
     total_tokens: usize,
 }
 
-/// Which embedder made vectors.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-#[schema(as = OpenAiEmbedder, examples(json!({
-    "embedder": "bizra-ngram", "version": 1, "dimensions": 384, "tokens_estimated": true,
-})))]
-pub(in crate::http) struct OpenAiEmbedder {
-    /// Its name.
-    embedder: String,
-    /// Raised whenever some text gets another vector.
-    version: u32,
-    /// Numbers in each vector.
-    dimensions: usize,
-    /// Whether the numbers of tokens are a guess.
+/// Details of embeddings or rerank scores.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::http) struct TaskDetails {
+    /// Digest of the model, if its backend tells. Compare only vectors of the same model.
+    #[schema(required)]
+    model_digest: Option<String>,
+    /// Whether an input was cut to the model's context, as far as its backend tells.
+    truncated: bool,
+    /// Whether the number of tokens is an estimate.
     tokens_estimated: bool,
+    /// Id of the envelope, which has the digest of the results before `dimensions` or `top_n`.
+    envelope_id: String,
 }
 
-impl From<&EmbedderId> for OpenAiEmbedder {
-    fn from(id: &EmbedderId) -> Self {
+impl From<&Answer> for TaskUsage {
+    fn from(answer: &Answer) -> Self {
+        let tokens = answer.generated.prompt_tokens;
+        Self { prompt_tokens: tokens, total_tokens: tokens }
+    }
+}
+
+impl From<&Answer> for TaskDetails {
+    fn from(Answer { generated, envelope, .. }: &Answer) -> Self {
         Self {
-            embedder: id.name.clone(),
-            version: id.version,
-            dimensions: id.dimension,
-            tokens_estimated: true,
+            model_digest: generated.model_digest.clone(),
+            truncated: generated.finish_reason == FinishReason::Length,
+            tokens_estimated: generated.is_estimated,
+            envelope_id: envelope.head.id.to_string(),
         }
     }
 }
 
-/// Gives texts their vectors, for OpenAI's clients.
+/// Computes embeddings for OpenAI's clients.
 ///
-/// By the embedder of the node: the one built in, which knows spelling and no meaning, or the model of
-/// `[embedding]`. Texts with the same meaning lie close together only with the latter.
+/// By an embedding model of this node, of a model server or of a member.
 #[utoipa::path(
     post,
     path = "/v1/embeddings",
     request_body = EmbeddingsRequest,
     responses(
         (status = 200, body = OpenAiEmbeddings),
-        (status = 404, description = "The embedder of this node has another name."),
+        (status = 404, description = "There is no such model."),
+        (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
     ),
 )]
 pub(in crate::http) async fn create(
-    State(app): State<App>,
-    RequestDeadline(deadline): RequestDeadline,
-    RequestClient(client): RequestClient,
+    generation: Generation,
     Body(request): Body<EmbeddingsRequest>,
 ) -> Result<Json<OpenAiEmbeddings>, ApiError> {
-    let id = app.embedder.id();
-    let is_base64 = request.check(id)?;
-    let (vectors, tokens) = embed(&app, client, deadline, texts(request.input)?).await?;
-    let vector = |(index, numbers): (usize, Vec<f32>)| OpenAiEmbedding {
+    let encode: fn(Vector) -> EncodedVector = match request.encoding_format.as_deref() {
+        None | Some("float") => |vector| EncodedVector::Numbers(vector.0),
+        Some("base64") => |vector| EncodedVector::Base64(vector.to_base64()),
+        Some(_) => {
+            return Err(invalid_at(
+                "UNSUPPORTED_VALUE",
+                "encoding_format",
+                "encoding_format is float or base64",
+            ));
+        }
+    };
+    let inputs = texts(request.input, "input")?;
+    // OpenAI refuses these, Ollama does not.
+    if let Some(index) = inputs.iter().position(String::is_empty) {
+        let place = if inputs.len() == 1 { "input".to_owned() } else { format!("input[{index}]") };
+        return Err(invalid_at("EMPTY_INPUT", &place, "the text is empty"));
+    }
+    let answer =
+        request.options.embed(&generation, inputs, "input", LoadOptions::default()).await?;
+    let (usage, bizra) = ((&*answer).into(), (&*answer).into());
+    let data = answer.generated.vectors.into_iter().enumerate();
+    let data = data.map(|(index, vector)| OpenAiEmbedding {
         object: "embedding",
         index,
-        embedding: if is_base64 { base64(&numbers) } else { Vector::Numbers(numbers) },
-    };
+        embedding: encode(vector),
+    });
     Ok(Json(OpenAiEmbeddings {
         object: "list",
-        data: vectors.into_iter().enumerate().map(vector).collect(),
-        model: id.name.clone(),
-        usage: OpenAiEmbeddingUsage { prompt_tokens: tokens, total_tokens: tokens },
-        bizra: id.into(),
+        data: data.collect(),
+        model: answer.generated.model,
+        usage,
+        bizra,
     }))
 }
 
-/// The vectors of texts, and a guess of their tokens.
-///
-/// # Errors
-/// 400 for a text that is empty or too long, and when there is no time left.
-pub(in crate::http) async fn embed(
-    app: &App,
-    client: ClientAddr,
-    deadline: Deadline,
-    texts: Vec<String>,
-) -> Result<(Vec<Vec<f32>>, usize), ApiError> {
-    let embedder = Arc::clone(&app.embedder);
-    let began = Instant::now();
-    let bytes: usize = texts.iter().map(String::len).sum();
-    let (model, tokens) = (&app.embedder.id().name, bytes.div_ceil(TOKEN_BYTES));
-    let demand = Demand { model: Some(model), input_max: tokens, output_max: 0 };
-    // Vectors have no envelope to be booked with, and only a budget is worth a flush of their own.
-    let hold = match client {
-        ClientAddr::Key(_) => Some(app.handles.accounts.reserve(client, demand).await?),
-        _ => None,
-    };
-    let place = timeout_at(deadline.instant(), app.embedding_place()).await;
-    // Held until the work has ended, also when its caller has left before.
-    let place = place.map_err(|_| ApiError::timeout())?;
-    let leaving = Leaving::default();
-    let has_left = Arc::clone(&leaving.0);
-    let work = tokio::task::spawn_blocking(move || {
-        let _place = place;
-        embed_all(&*embedder, &texts, &has_left)
-    });
-    let done = timeout_at(deadline.instant(), work).await.map_err(|_| ApiError::timeout())?;
-    let done = done.map_err(|error| ApiError::internal(format!("embedding: {error}")))?;
-    let vectors = done?;
-    app.metrics.embeddings_made(began.elapsed());
-    if let Some(hold) = hold {
-        let bill = hold.bill(LOCAL, model, Usage::of_request(tokens, 0, 0, began.elapsed()));
-        app.handles.ledger.pay(deadline, bill).await??;
-    }
-    Ok((vectors, tokens))
-}
-
-/// Says so when it is dropped, which is when nobody waits any more.
-#[derive(Debug, Default)]
-struct Leaving(Arc<AtomicBool>);
-
-impl Drop for Leaving {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-}
-
-fn embed_all(
-    embedder: &dyn Embed,
-    texts: &[String],
-    has_left: &AtomicBool,
-) -> Result<Vec<Vec<f32>>, ApiError> {
-    let mut vectors = Vec::with_capacity(texts.len());
-    for (index, text) in texts.iter().enumerate() {
-        if has_left.load(Ordering::Relaxed) {
-            return Err(ApiError::timeout());
-        }
-        let place = if texts.len() == 1 { "$.input".into() } else { format!("$.input[{index}]") };
-        vectors.push(embedder.embed(text).map_err(|error| refused(error, place))?);
-    }
-    Ok(vectors)
-}
-
-fn refused(error: EmbedError, place: String) -> ApiError {
-    let text = error.to_string();
-    match error {
-        EmbedError::Empty => ApiError::invalid("EMPTY_INPUT", text).with_details(place),
-        EmbedError::TooLong { .. } => ApiError::invalid("INPUT_TOO_LONG", text).with_details(place),
-        EmbedError::Failed(inner) => {
-            let error = "the embedding model failed";
-            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "EMBEDDING_FAILED", error)
-                .with_log_reason(inner)
-        }
-    }
-}
-
-fn base64(numbers: &[f32]) -> Vector {
-    let bytes: Vec<u8> = numbers.iter().flat_map(|number| number.to_le_bytes()).collect();
-    Vector::Base64(STANDARD.encode(bytes))
-}
-
-impl EmbeddingsRequest {
-    /// Checks what goes with the texts; tells whether vectors are to be base64.
-    fn check(&self, id: &EmbedderId) -> Result<bool, ApiError> {
-        check_name(self.model.as_deref(), id)?;
-        check_dimensions(self.dimensions, id)?;
-        match self.encoding_format.as_deref() {
-            None | Some("float") => Ok(false),
-            Some("base64") => Ok(true),
-            Some(_) => {
-                let error = "encoding_format is float or base64";
-                Err(invalid_at("UNSUPPORTED_VALUE", "encoding_format", error))
+impl EmbeddingOptions {
+    /// Embeds `inputs`, which are the field `place` of the request.
+    ///
+    /// # Errors
+    /// 400 for more dimensions than the model has; otherwise as [`Generation::compute`].
+    pub(in crate::http) async fn embed(
+        self,
+        generation: &Generation,
+        inputs: Vec<String>,
+        place: &str,
+        load: LoadOptions,
+    ) -> Result<Box<Answer>, ApiError> {
+        let unsupported = |error: String| invalid_at("UNSUPPORTED_VALUE", "dimensions", error);
+        let dimensions = self.dimensions.map(|count| {
+            usize::try_from(count)
+                .ok()
+                .filter(|it| *it > 0)
+                .ok_or_else(|| unsupported("dimensions is at least 1".to_owned()))
+        });
+        let dimensions = dimensions.transpose()?;
+        let task = Task { query: None, inputs, truncate: self.truncate != Some(false) };
+        let mut answer = generation.compute(&task, self.model, load, place).await?;
+        for vector in &mut answer.generated.vectors {
+            match (dimensions, vector.0.len()) {
+                (Some(wanted), width) if wanted > width => {
+                    return Err(unsupported(format!(
+                        "this model gives at most {width} dimensions"
+                    )));
+                }
+                (Some(wanted), width) if wanted < width => {
+                    *vector = Vector(vector.0[..wanted].to_vec()).normalized()
+                }
+                _ => {}
             }
         }
+        task.inputs.iter().for_each(|text| generation.app.metrics.text_embedded(text.len()));
+        generation.app.metrics.embeddings_made(answer.elapsed);
+        Ok(answer)
     }
 }
 
-/// Refuses what is no name of the node's embedder.
-///
-/// # Errors
-/// 404 with the right name.
-pub(in crate::http) fn check_name(asked: Option<&str>, id: &EmbedderId) -> Result<(), ApiError> {
-    let label = id.name.split('@').next().unwrap_or_default();
-    let asked = asked.map(|name| name.strip_suffix(":latest").unwrap_or(name));
-    if asked.is_none_or(|name| [AUTO, &id.name, label].contains(&name)) {
-        return Ok(());
-    }
-    let error = format!("the embedder of this node is {:?}", id.name);
-    Err(ApiError::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", error).with_details("$.model"))
-}
-
-/// Refuses another number of dimensions than the embedder gives.
-///
-/// # Errors
-/// 400 with the right number.
-pub(in crate::http) fn check_dimensions(
-    asked: Option<i64>,
-    id: &EmbedderId,
-) -> Result<(), ApiError> {
-    let given = id.dimension;
-    if asked.is_none_or(|asked| usize::try_from(asked) == Ok(given)) {
-        return Ok(());
-    }
-    let error = format!("this embedder gives {given} dimensions, and no other number");
-    Err(invalid_at("UNSUPPORTED_VALUE", "dimensions", error))
-}
-
-/// One text or several.
+/// The texts of `input`, the field `place` of a request: one text, or a list of 1 to [`INPUTS_MAX`].
 ///
 /// # Errors
 /// 400 for anything else.
-pub(in crate::http) fn texts(input: Value) -> Result<Vec<String>, ApiError> {
-    let invalid =
-        |error: String| Err(ApiError::invalid("INVALID_FIELD", error).with_details("$.input"));
-    let texts = match input {
+pub(in crate::http) fn texts(input: Value, place: &str) -> Result<Vec<String>, ApiError> {
+    let texts: Vec<String> = match input {
         Value::String(text) => vec![text],
         Value::Array(items) if items.iter().any(|item| item.is_number() || item.is_array()) => {
-            return invalid(
-                "tokens are not read, whose numbers mean another text to each model; \
-                            give the text itself"
-                    .to_owned(),
-            );
+            return Err(invalid_field(
+                place,
+                "tokens are not read, whose numbers mean another text to each model; give the text itself (in LangChain: check_embedding_ctx_length=False)",
+            ));
         }
-        Value::Array(items) => {
-            let text = |item| if let Value::String(text) = item { Some(text) } else { None };
-            match items.into_iter().map(text).collect::<Option<Vec<_>>>() {
-                Some(texts) => texts,
-                None => return invalid("input is a string or a list of strings".to_owned()),
-            }
-        }
-        _ => return invalid("input is a string or a list of strings".to_owned()),
+        other => serde_json::from_value(other)
+            .map_err(|_| invalid_field(place, "input is a string or a list of strings"))?,
     };
-    if (1..=INPUTS_MAX).contains(&texts.len()) {
-        return Ok(texts);
+    if !(1..=INPUTS_MAX).contains(&texts.len()) {
+        return Err(invalid_field(
+            place,
+            format!("input has {} texts; it has 1 to {INPUTS_MAX}", texts.len()),
+        ));
     }
-    invalid(format!("input has {} texts; it has 1 to {INPUTS_MAX}", texts.len()))
+    Ok(texts)
 }

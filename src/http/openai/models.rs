@@ -6,7 +6,6 @@ use std::collections::HashSet;
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use bizra_domain::embedding::EmbedderId;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_proof::envelope::timestamp_text;
@@ -17,7 +16,6 @@ use utoipa::ToSchema;
 use crate::http::app::{App, RequestClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::inference;
-use crate::http::openai::embeddings::OpenAiEmbedder;
 use crate::messages::addr::Deadline;
 
 /// The name for "choose yourself": it leads the list, so that clients which let people pick a model
@@ -34,7 +32,7 @@ pub(in crate::http) struct OpenAiModels {
     /// Always `list`.
     #[schema(example = "list")]
     object: &'static str,
-    /// `auto`, then every model that was seen, then the embedder.
+    /// `auto`, then every model that was seen.
     data: Vec<OpenAiModel>,
     /// For Anthropic's clients: this is the whole list.
     has_more: bool,
@@ -45,7 +43,6 @@ pub(in crate::http) struct OpenAiModels {
 #[schema(as = OpenAiModel, examples(json!({
     "id": "auto", "object": "model", "created": 0, "owned_by": "bizra", "type": "model",
     "display_name": "auto", "created_at": "1970-01-01T00:00:00.000Z", "bizra": null,
-    "embedder": null,
 })))]
 pub(in crate::http) struct OpenAiModel {
     /// Its name.
@@ -64,17 +61,14 @@ pub(in crate::http) struct OpenAiModel {
     /// `created` for them.
     #[schema(required)]
     created_at: Option<String>,
-    /// What else is known of it; `null` of `auto` and of the embedder.
+    /// What else is known of it; `null` of `auto`.
     #[schema(required)]
     bizra: Option<inference::SeenModel>,
-    /// That it gives vectors and no text: it is for `/v1/embeddings` alone. `null` of all others.
-    #[schema(required)]
-    embedder: Option<OpenAiEmbedder>,
 }
 
 impl OpenAiModel {
     fn auto() -> Self {
-        Self::own(AUTO)
+        Self::new(AUTO, 0, "bizra")
     }
 
     fn new(id: &str, seen_ms: u64, owner: &str) -> Self {
@@ -87,17 +81,7 @@ impl OpenAiModel {
             display_name: id.into(),
             created_at: timestamp_text(i64::try_from(seen_ms).unwrap_or(i64::MAX)),
             bizra: None,
-            embedder: None,
         }
-    }
-
-    /// One that is part of the node.
-    fn own(id: &str) -> Self {
-        Self::new(id, 0, "bizra")
-    }
-
-    fn embedder(id: &EmbedderId) -> Self {
-        Self { embedder: Some(id.into()), ..Self::own(&id.name) }
     }
 }
 
@@ -117,7 +101,7 @@ pub(in crate::http) async fn list(
 ) -> Result<Json<OpenAiModels>, ApiError> {
     let mut models = seen(&app, deadline).await?;
     models.retain(|model| app.handles.accounts.allows(client, model));
-    Ok(Json(OpenAiModels { object: "list", data: listing(&app, models), has_more: false }))
+    Ok(Json(OpenAiModels { object: "list", data: listing(models), has_more: false }))
 }
 
 /// Tells of one model for OpenAI's and Anthropic's clients.
@@ -139,7 +123,7 @@ pub(in crate::http) async fn find(
     let Path(id) = id?;
     let models = seen(&app, deadline).await?;
     let listed = find_model(&models, &id).map_or(&id, |model| &model.name).clone();
-    let found = listing(&app, models).into_iter().find(|model| is_same_model(&model.id, &listed));
+    let found = listing(models).into_iter().find(|model| is_same_model(&model.id, &listed));
     found.map(Json).ok_or_else(|| {
         let name: String = id.chars().take(NAME_ECHO_CHARS_MAX).collect();
         let error = format!("no model {name:?}; GET /v1/models lists what there is");
@@ -151,11 +135,10 @@ async fn seen(app: &App, deadline: Deadline) -> Result<Vec<ModelInfo>, ApiError>
     Ok(app.handles.inference.models(deadline).await?)
 }
 
-/// `auto`, then every model that was seen, then the embedder. Of two with one name the lower tier's is
+/// `auto`, then every model that was seen. Of two with one name the lower tier's is
 /// listed: it is the one that `auto` and the name alone would try first.
-fn listing(app: &App, models: Vec<ModelInfo>) -> Vec<OpenAiModel> {
+fn listing(models: Vec<ModelInfo>) -> Vec<OpenAiModel> {
     let mut names = HashSet::from([AUTO.to_owned()]);
     let models = models.into_iter().filter(|model| names.insert(model.name.clone()));
-    let models = [OpenAiModel::auto()].into_iter().chain(models.map(OpenAiModel::from));
-    models.chain([OpenAiModel::embedder(app.embedder.id())]).collect()
+    [OpenAiModel::auto()].into_iter().chain(models.map(OpenAiModel::from)).collect()
 }

@@ -104,6 +104,8 @@ pub(in crate::http) struct OpenAiText {
     /// The text, as it is.
     #[schema(value_type = String, pattern = "\\S", example = "The function returns")]
     prompt: Value,
+    /// The text after the answer, for a model that fills in the middle.
+    suffix: Option<String>,
 }
 
 /// A conversation, and how to answer it.
@@ -304,7 +306,9 @@ impl OpenAiText {
                 return Err(invalid_field("prompt", error));
             }
         };
-        Ok(RawRequest { prompt, form: Form::Completion, ..RawRequest::default() })
+        let suffix = self.suffix.filter(|suffix| !suffix.is_empty());
+        let form = if suffix.is_some() { Form::Infill } else { Form::Completion };
+        Ok(RawRequest { prompt, suffix, form, ..RawRequest::default() })
     }
 }
 

@@ -33,8 +33,6 @@ fn all(limits: &HttpLimits) -> Vec<(String, &'static str, Value)> {
         ("GenerationParameters", "temperature", "default", json!(TEMPERATURE_DEFAULT)),
         ("OpenAiText", "prompt", "maxLength", json!(prompts.prompt_chars_max)),
         ("TierRequest", "prompt", "maxLength", json!(prompts.prompt_chars_max)),
-        ("OpenAiEmbeddingsRequest", "dimensions", "minimum", json!(limits.dimensions)),
-        ("OpenAiEmbeddingsRequest", "dimensions", "maximum", json!(limits.dimensions)),
     ];
     let lengths = [
         ("EnvelopeCreateRequest", "provenance", envelope::PARENTS_MAX),

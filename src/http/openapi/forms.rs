@@ -4,11 +4,11 @@
 
 use std::borrow::Cow;
 
-use bizra_domain::embedding::TEXT_BYTES_MAX;
 use bizra_domain::federation::VALUE_MAX;
 use bizra_domain::inference::request::{
     EFFORTS, LOGIT_BIASES_MAX, STOP_CHARS_MAX, STOP_STRINGS_MAX,
 };
+use bizra_domain::inference::task::INPUTS_MAX;
 use bizra_domain::inference::{FinishReason, Tier};
 use bizra_domain::pattern::{SOURCE_CHARS_MAX, TAG_CHARS_MAX};
 use bizra_domain::preference::{ChoiceKind, ObservationEffect, SUBJECT_CHARS_MAX};
@@ -22,7 +22,6 @@ use utoipa::openapi::schema::{
 use utoipa::openapi::{ArrayBuilder, KnownFormat, ObjectBuilder, Ref, RefOr};
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::http::openai::embeddings::INPUTS_MAX;
 use crate::http::{docs, request_id, ui};
 use crate::messages::supervisor::{ActorState, Fault};
 
@@ -185,9 +184,6 @@ forms! {
 /// At least one character, and none of Unicode's category Cc.
 pub(in crate::http) const NO_CONTROLS: &str = "^[^\\u0000-\\u001f\\u007f-\\u009f]+$";
 
-/// One character that is neither white space nor of Unicode's category Cc.
-const NOT_BLANK: &str = "[^\\s\\u0000-\\u001f\\u007f-\\u009f]";
-
 /// The last group has no bits that mean nothing.
 const BASE64: &str =
     "^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
@@ -306,19 +302,11 @@ pub(in crate::http) enum EmbeddingInput {}
 
 impl PartialSchema for EmbeddingInput {
     fn schema() -> RefOr<Schema> {
-        let one = || text().max_length(Some(TEXT_BYTES_MAX)).pattern(Some(NOT_BLANK));
+        let one = || text().min_length(Some(1));
         AnyOfBuilder::new()
-            .description(Some(
-                "A text, or several; each is not blank, and has as many bytes of UTF-8 as characters \
-                 are allowed here.",
-            ))
+            .description(Some("A text, or several."))
             .item(one())
-            .item(
-                ArrayBuilder::new()
-                    .items(one())
-                    .min_items(Some(1))
-                    .max_items(Some(INPUTS_MAX)),
-            )
+            .item(ArrayBuilder::new().items(one()).min_items(Some(1)).max_items(Some(INPUTS_MAX)))
             .examples([json!("ask before you act")])
             .into()
     }

@@ -13,6 +13,7 @@ const Answering = ({ model }) => html`<${Row}
   about=${model.note}
   facts=${[
     model.backend,
+    model.capabilities.join(", "),
     model.parameters && `${weights(model.parameters)} parameters`,
     model.quantization,
     model.context_length && `${model.context_length.toLocaleString()} tokens of context`,
@@ -30,16 +31,33 @@ function Stored({ model, pull }) {
     name=${model.name}
     about=${model.description}
     facts=${[
-      size(model.bytes),
+      model.bytes > 0 && size(model.bytes),
       model.memory_bytes && `${size(model.memory_bytes)} of memory`,
       model.licence,
+      model.capabilities?.join(", "),
+      model.tried === false && "not tried by this project",
+      model.state === "damaged" && "damaged: fetch it again",
     ]}>
     ${isComing && html`
       <label>${pull.stage ?? "waiting"} <progress max=${pull.total} value=${pull.bytes}></progress></label>
       <button onClick=${() => ask(`/api/v1/models/pulls/${pull.id}/cancel`)}>Cancel</button>`}
-    ${!isComing && !isHere(model) && html`<button onClick=${() => ask("/api/v1/models/pull", { name: model.name })}>${model.bytes_here ? "Go on fetching" : "Fetch"}</button>`}
+    ${!isComing && !isHere(model) && html`<button onClick=${() => ask("/api/v1/models/pull", { name: model.name })}>${{ partial: "Go on fetching", cached: "Link" }[model.state] ?? "Fetch"}</button>`}
     <${Problem} error=${error ?? (pull?.state === "failed" && !isHere(model) && { message: pull.reason })} />
   <//>`;
+}
+
+function PullByName() {
+  const [error, setError] = useState(null);
+  const submit = (event) => {
+    event.preventDefault();
+    const form = event.target;
+    act("POST", "/api/v1/models/pull", { name: form.elements.model.value.trim() }).then(() => (setError(null), form.reset()), setError);
+  };
+  return html`<form class="actions" onSubmit=${submit}>
+    <input name="model" aria-label="Model on the hub" placeholder="hf.co/OWNER/REPO[:QUANT]" size="40" required />
+    <button>Pull</button>
+    <${Problem} error=${error} />
+  </form>`;
 }
 
 export function Models() {
@@ -47,8 +65,11 @@ export function Models() {
   const stored = useNode("/api/v1/models", 10, "models");
   const { models = [], pulls = [], free_bytes: free } = stored.data ?? {};
   const list = (some) => html`<ul>${some.map((model) => html`
-    <${Stored} key=${model.name} model=${model} pull=${pulls.findLast((it) => it.name === model.name)} />`)}</ul>`;
+    <${Stored} key=${model.name} model=${model} pull=${pulls.find((it) => it.name === model.name)} />`)}</ul>`;
   const here = models.filter(isHere);
+  // A pull by name has no row until its first bytes have come, and none if it fails before.
+  const isUnlisted = (pull, at) => pull.state !== "done" && pulls.findIndex((it) => it.name === pull.name) === at && !models.some((it) => it.name === pull.name);
+  const unlisted = pulls.filter(isUnlisted).map(({ name, total }) => ({ name, bytes: total }));
   return html`<section>
     <h1>Models</h1>
     <${Problem} error=${answering.error ?? stored.error} />
@@ -57,6 +78,7 @@ export function Models() {
     ${here.length > 0 && html`<h2>On this disk</h2>${list(here)}`}
     <h2>To fetch</h2>
     ${free != null && html`<p class="quiet">${size(free)} are free on this disk.</p>`}
-    ${list(models.filter((model) => !isHere(model)))}
+    <${PullByName} />
+    ${list([...unlisted, ...models.filter((model) => !isHere(model))])}
   </section>`;
 }

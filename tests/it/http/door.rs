@@ -1,13 +1,13 @@
 //! The HTTP interface as a service, over whatever actors a test gives it.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, Response, header};
 use bizra_config::AuthMode;
+use bizra_domain::embedding::Embed;
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_omega::actor::{Actor, Failure, MessageContext};
 use bizra_omega::http::app::{App, AppParts};
@@ -133,7 +133,7 @@ pub(crate) fn door_over(
         started: tokio::time::Instant::now(),
         data_dir: data_dir.path().to_owned(),
         may_inject_faults: false,
-        embedder: Arc::new(NgramEmbedder::default()),
+        embedder: NgramEmbedder::default().id().clone(),
     });
     let token = token.expose().to_owned();
     Door { router: router(app), token, metrics, readiness, data_dir }
@@ -197,7 +197,7 @@ impl Answer {
             assert_eq!(self.status, status, "{}", self.json);
             return assert!(error.is_string());
         }
-        if !path.starts_with("/v1/") {
+        if !["/v1/", "/v2/", "/infill"].iter().any(|it| path.starts_with(it)) {
             return self.assert_error(status, code);
         }
         assert_eq!((self.status, &error["code"]), (status, &openai_code.into()), "{}", self.json);

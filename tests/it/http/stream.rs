@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::body::{Body, BodyDataStream};
 use axum::http::{Method, header};
 use bizra_config::AuthMode;
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::{
     AnswerPiece, FinishReason, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
@@ -58,6 +59,10 @@ impl Actor for Scripted {
         let (request_id, request, progress, reply) = match message {
             InferenceMsg::Generate { request_id, request, progress, reply, .. } => {
                 (request_id, request, progress, reply)
+            }
+            InferenceMsg::KeepAlive { model, reply, .. } => {
+                reply.send(Ok(model.unwrap_or_default()));
+                return Ok(());
             }
             InferenceMsg::Models { reply } => {
                 reply.send(vec![model(Tier::Edge), model(Tier::Local)]);
@@ -155,7 +160,8 @@ fn model(tier: Tier) -> ModelInfo {
     ModelInfo {
         calls_tools: false,
         reads_images: false,
-        decides: false,
+        forms: vec![Form::Chat, Form::Completion],
+        footprint: Default::default(),
         is_demo: false,
         aliases: Vec::new(),
         name: "hub/s:latest".into(),
@@ -193,6 +199,8 @@ fn answer(request_id: String) -> Answer {
         generated: Generated {
             calls: Vec::new(),
             logprobs: Vec::new(),
+            vectors: Vec::new(),
+            sampling: None,
             thoughts: String::new(),
             stop_sequence: None,
             cached_tokens: None,

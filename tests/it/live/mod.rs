@@ -63,6 +63,11 @@ impl Client {
         Self { base: format!("http://{address}/api/v1"), token: token.to_owned(), http }
     }
 
+    /// The same client for paths from the root, such as those of OpenAI's and Ollama's APIs.
+    pub(crate) fn at_root(&self) -> Self {
+        Self { base: self.base.trim_end_matches("/api/v1").to_owned(), ..self.clone() }
+    }
+
     pub(crate) fn token(&self) -> &str {
         &self.token
     }

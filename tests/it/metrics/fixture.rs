@@ -62,6 +62,7 @@ impl House {
         let dir = tempfile::tempdir().unwrap();
         let mut config = live::config(dir.path());
         change(&mut config);
+        crate::support::tiny_bert::install(&config.node.data_dir, "encoder");
         let node = node::start(config).await.unwrap();
         let address = format!("127.0.0.1:{}", node.address().port());
         let client = Client::new(&address, dir.path());

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use bizra_backends::models::download::pull;
 use bizra_backends::models::hub::{Hub, HubWaits};
+use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{Installed, ModelStore, ModelStoreError};
-use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
+use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::{ModelName, Sha256};
 use sha2::Digest;
 use tempfile::TempDir;
@@ -43,8 +44,6 @@ pub(crate) enum Reply {
     Range(&'static str),
     /// The whole file, said to be packed.
     Packed(&'static str),
-    /// Another text.
-    Page(String),
 }
 
 /// A request as it came.
@@ -183,10 +182,6 @@ impl Double {
                 head(stream, 206, &lines)?;
                 stream.write_all(&file)
             }
-            Reply::Page(text) => {
-                head(stream, 200, &[("content-length", text.len().to_string())])?;
-                stream.write_all(text.as_bytes())
-            }
             Reply::Packed(encoding) => {
                 let lines = [
                     ("content-encoding", encoding.to_owned()),
@@ -238,17 +233,18 @@ impl Place {
     /// Pulls the model that `double` serves, patiently enough for a loaded machine only where the
     /// test does not wait for it.
     pub(crate) async fn pull(&self, double: &Double) -> Result<Installed, ModelStoreError> {
-        self.pull_with(double, &entry(MODEL), waits()).await
+        self.pull_with(double, MODEL, waits()).await
     }
 
     pub(crate) async fn pull_with(
         &self,
         double: &Double,
-        entry: &CatalogueEntry,
+        announced: &[u8],
         waits: HubWaits,
     ) -> Result<Installed, ModelStoreError> {
         let hub = Hub::new(&double.url(), "hf_token", false, waits).unwrap();
-        pull(&self.store, &hub, entry, 1, Arc::new(|_| {})).await
+        pull(&self.store, &hub, &plan(&self.store, &hub, announced).await, 1, Arc::new(|_| {}))
+            .await
     }
 
     /// Files of the store, below its folder.
@@ -305,47 +301,12 @@ fn facts(bytes: &[u8]) -> String {
     )
 }
 
-/// Its name in the package index.
-pub(crate) const WHEEL: &str = "demo_models-1.0-py3-none-any.whl";
-
-/// The same catalogue, where `model` is in `wheel` as well.
-pub(crate) fn catalogue_with_wheel(bytes: &[u8], model: &[u8], wheel: &[u8]) -> String {
-    format!(
-        "{}[[model.file]]\nfrom.wheel.name = \"{WHEEL}\"\nfrom.wheel.bytes = {}\n\
-         from.wheel.sha256 = \"{}\"\npath = \"demo_models/other.gguf\"\n{}",
-        catalogue(bytes),
-        wheel.len(),
-        sha256(wheel),
-        facts(model),
-    )
-}
-
-/// A zip archive with `file` at `path`, deflated as in a wheel: the layout is APPNOTE.TXT 4.3.
-pub(crate) fn wheel(path: &str, file: &[u8]) -> Vec<u8> {
-    let mut packer = flate2::write::DeflateEncoder::new(Vec::new(), flate2::Compression::fast());
-    packer.write_all(file).unwrap();
-    let packed = packer.finish().unwrap();
-    let mut crc = flate2::Crc::new();
-    crc.update(file);
-    let number = |number: usize| u32::try_from(number).unwrap().to_le_bytes();
-    // Version 2.0, no flags, deflated, no time; checksum, sizes, length of the name, no extra field.
-    let mut facts = vec![20, 0, 0, 0, 8, 0, 0, 0, 0x21, 0];
-    facts.extend(crc.sum().to_le_bytes());
-    facts.extend([number(packed.len()), number(file.len()), number(path.len())].concat());
-    let mut archive = [b"PK\x03\x04", &facts[..], path.as_bytes(), &packed].concat();
-    let start = archive.len();
-    // No comment, disk 0, no attributes, at the beginning.
-    archive.extend([b"PK\x01\x02\x14\x00", &facts[..], &[0; 14], path.as_bytes()].concat());
-    let length = archive.len() - start;
-    archive.extend(b"PK\x05\x06\0\0\0\0\x01\0\x01\0");
-    archive.extend([&number(length)[..], &number(start), &[0, 0]].concat());
-    archive
-}
-
 pub(crate) fn parsed(bytes: &[u8]) -> ModelCatalogue {
     ModelCatalogue::parse("test", &catalogue(bytes)).unwrap()
 }
 
-pub(crate) fn entry(bytes: &[u8]) -> CatalogueEntry {
-    parsed(bytes).entries()[0].clone()
+/// The plan for the one entry of [`catalogue`].
+pub(crate) async fn plan(store: &ModelStore, hub: &Hub, bytes: &[u8]) -> PullPlan {
+    let catalogue = parsed(bytes);
+    PullPlan::resolve(store, hub, &catalogue, &catalogue.entries()[0].name).await.unwrap()
 }

@@ -5,5 +5,6 @@ mod node;
 mod process;
 mod pulls;
 mod refusals;
+pub(crate) mod repository;
+pub(crate) mod serving;
 mod store;
-mod wheel;

@@ -165,7 +165,7 @@ async fn what_cannot_be_done_has_its_status() {
     let (_, pull) = client.post("/models/pull", &json!({ "name": "demo" })).await;
     let pull = ended(&client, pull["id"].as_str().unwrap()).await;
     assert_eq!(pull["state"], "failed");
-    assert!(pull["reason"].as_str().unwrap().contains("does not have the file"), "{pull}");
+    assert!(pull["reason"].as_str().unwrap().contains("has no such repository or file"), "{pull}");
     node.shutdown().await;
 }
 
@@ -222,7 +222,7 @@ async fn at_most_two_run_and_sixteen_are_open() {
     let wait = || Deadline::after(60 * SECOND);
     let pull = async |n: usize| {
         let name = name(&format!("demo{n}"));
-        addr.pull(wait(), name).await.unwrap()
+        addr.pull(wait(), name, None).await.unwrap()
     };
     for n in 0..16 {
         pull(n).await.unwrap();

@@ -98,7 +98,7 @@ fn the_commands_say_what_they_did_and_how_they_end() {
     assert_eq!(code, 1);
     assert!(errors.contains("set HF_TOKEN"), "{errors}");
     let (code, _, errors) = run(&["pull", "other"]);
-    assert!(code == 1 && errors.contains("there is: demo"), "{errors}");
+    assert!(code == 1 && errors.contains("or one of: demo"), "{errors}");
     assert_eq!(run(&["pull", "../x"]).0, 2);
     let (code, told, _) = run(&["pull", "demo"]);
     assert!(code == 0 && told.contains("architecture    llama"), "{told}");
@@ -157,7 +157,7 @@ fn a_model_is_fetched_for_a_node_only_if_somebody_agrees() {
     let (code, shown) = type_into(node(&place, &url, &["--model", "demo"]), "[Y/n] ", "n\n");
     assert!(code == 2 && shown.contains("MB from 127.0.0.1; its licence is MIT."), "{shown}");
     let (code, _, errors) = text(&node(&place, &url, &["--model", "dema"]).output().unwrap());
-    assert!(code == 2 && errors.contains("there is no model dema; there is: demo"), "{errors}");
+    assert!(code == 2 && errors.contains("there is no model dema; name a repository"), "{errors}");
     assert!(double.requests().is_empty(), "nothing was fetched");
 }
 

@@ -9,7 +9,7 @@ use bizra_backends::models::hub::{Hub, HubWaits};
 use bizra_backends::models::{ModelStoreError, installed};
 use bizra_domain::model_store::{Presence, PullStage};
 
-use crate::models::hub::{Double, ETAG, MODEL, Place, Reply, entry, name, parsed, sha256, waits};
+use crate::models::hub::{Double, ETAG, MODEL, Place, Reply, name, parsed, plan, sha256, waits};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -93,7 +93,7 @@ async fn a_silent_hub_and_a_trickling_one_are_asked_again() {
                 told.store(true, Ordering::Relaxed);
             }
         });
-        pull(&place.store, &hub, &entry(MODEL), 1, tell).await.unwrap();
+        pull(&place.store, &hub, &plan(&place.store, &hub, MODEL).await, 1, tell).await.unwrap();
         assert!(was_ordered.load(Ordering::Relaxed), "{reason}");
         assert_eq!(double.requests().len(), 2, "{reason}");
     }
@@ -114,7 +114,7 @@ async fn a_later_pull_goes_on_where_one_was_given_up() {
     let (place, double) = (Place::new(), Double::serve(MODEL, [Reply::Hang(1_234_567)]));
     let waits = HubWaits { total: SECOND / 2, ..waits() };
     // The whole time is over while the hub is silent: what came so far is kept up to a megabyte.
-    let error = place.pull_with(&double, &entry(MODEL), waits).await.unwrap_err();
+    let error = place.pull_with(&double, MODEL, waits).await.unwrap_err();
     assert!(error.to_string().contains("goes on from there"), "{error}");
     let listed = place.store.list(&parsed(MODEL)).unwrap();
     assert_eq!(listed[0].presence, Presence::Partial);
@@ -131,7 +131,7 @@ async fn a_file_that_was_put_together_wrongly_is_fetched_once_more() {
     other[1000] ^= 1;
     let (place, bad) = (Place::new(), Double::serve(&other, [Reply::Hang(2_000_000)]));
     let short = HubWaits { total: SECOND / 2, ..waits() };
-    place.pull_with(&bad, &entry(MODEL), short).await.unwrap_err();
+    place.pull_with(&bad, MODEL, short).await.unwrap_err();
     let good = Double::serve(MODEL, []);
     place.pull(&good).await.unwrap();
     let ranges: Vec<bool> =
@@ -150,7 +150,7 @@ async fn a_damaged_model_is_pulled_again() {
     }
     std::fs::remove_file(&path).unwrap();
     assert_eq!(place.store.list(&parsed(MODEL)).unwrap()[0].presence, Presence::Missing);
-    assert!(installed(place.dir.path()).unwrap().is_empty());
+    assert!(installed(place.dir.path()).unwrap()[0].damage.is_some());
     place.pull(&double).await.unwrap();
     assert_eq!(double.requests().len(), 4);
 }

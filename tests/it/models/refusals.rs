@@ -8,7 +8,8 @@ use bizra_backends::models::download::pull;
 use bizra_backends::models::hub::Hub;
 use bizra_backends::models::{ModelStore, ModelStoreError};
 
-use crate::models::hub::{Double, MODEL, Place, Reply, entry, waits};
+use crate::models::hub::{Double, MODEL, Place, Reply, plan, waits};
+use crate::support::tiny_gguf::Tiny;
 
 fn status(status: u16) -> Reply {
     Reply::Head(status, Vec::new())
@@ -21,9 +22,9 @@ fn to(place: &str) -> Reply {
 #[tokio::test]
 async fn what_asking_again_would_not_change_is_said_at_once() {
     let cases: Vec<(Reply, &str)> = vec![
-        (status(401), "refuses the token (HTTP 401)"),
-        (status(403), "accept the model's licence"),
-        (status(404), "does not have the file"),
+        (status(401), "refuses this HF_TOKEN (HTTP 401)"),
+        (status(403), "accept the licence"),
+        (status(404), "has no such repository or file"),
         (status(400), "HTTP 400"),
         (status(302), "HTTP 302"),
         (Reply::Head(429, vec![("retry-after", "3600".into())]), "come back in 3600 s"),
@@ -64,7 +65,8 @@ async fn a_file_of_another_size_is_refused_before_any_of_it_comes() {
 async fn a_token_that_is_missing_is_asked_for() {
     let (place, double) = (Place::new(), Double::serve(MODEL, [status(401)]));
     let hub = Hub::new(&double.url(), "", false, waits()).unwrap();
-    let pulled = pull(&place.store, &hub, &entry(MODEL), 1, Arc::new(|_| {})).await;
+    let pulled =
+        pull(&place.store, &hub, &plan(&place.store, &hub, MODEL).await, 1, Arc::new(|_| {})).await;
     assert!(pulled.unwrap_err().to_string().contains("set HF_TOKEN"));
     assert_eq!(double.requests()[0].header("authorization"), None);
 }
@@ -102,7 +104,7 @@ async fn without_room_nothing_is_fetched_and_what_fills_up_stops() {
     // One byte too few beside the floor.
     let store = ModelStore::new(place.dir.path(), 1000).with_free_bytes(move |_| Some(size + 999));
     let hub = Hub::new(&double.url(), "", false, waits()).unwrap();
-    let pulled = pull(&store, &hub, &entry(MODEL), 1, Arc::new(|_| {})).await;
+    let pulled = pull(&store, &hub, &plan(&store, &hub, MODEL).await, 1, Arc::new(|_| {})).await;
     assert!(matches!(pulled.unwrap_err(), ModelStoreError::NoRoom(_)));
     assert!(double.requests().is_empty());
 
@@ -112,7 +114,7 @@ async fn without_room_nothing_is_fetched_and_what_fills_up_stops() {
         Some(if looks.fetch_add(1, Ordering::Relaxed) == 0 { size + 1000 } else { 999 })
     };
     let store = ModelStore::new(place.dir.path(), 1000).with_free_bytes(free);
-    let pulled = pull(&store, &hub, &entry(MODEL), 1, Arc::new(|_| {})).await;
+    let pulled = pull(&store, &hub, &plan(&store, &hub, MODEL).await, 1, Arc::new(|_| {})).await;
     assert!(matches!(pulled.unwrap_err(), ModelStoreError::NoRoom(_)));
     assert_eq!(double.requests().len(), 1);
     // What came is kept for when there is room.
@@ -125,26 +127,27 @@ async fn offline_nothing_is_asked_and_what_is_here_is_found() {
     let (place, double) = (Place::new(), Double::serve(MODEL, []));
     let hub = Hub::new(&double.url(), "", true, waits()).unwrap();
     let tell = || Arc::new(|_| {});
-    let error = pull(&place.store, &hub, &entry(MODEL), 1, tell()).await.unwrap_err().to_string();
+    let error = pull(&place.store, &hub, &plan(&place.store, &hub, MODEL).await, 1, tell())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("offline") && error.contains("bizra models import"), "{error}");
     assert!(double.requests().is_empty());
     place.pull(&double).await.unwrap();
-    pull(&place.store, &hub, &entry(MODEL), 1, tell()).await.unwrap();
+    pull(&place.store, &hub, &plan(&place.store, &hub, MODEL).await, 1, tell()).await.unwrap();
     assert_eq!(double.requests().len(), 1);
 }
 
 #[tokio::test]
 async fn what_is_no_model_is_refused_although_its_digest_is_right() {
-    let mut other = MODEL.to_vec();
-    let at = other.windows(5).position(|five| five == b"llama").unwrap();
-    other[at..at + 5].copy_from_slice(b"bloom");
+    let other = Tiny::new("clip").bytes();
     for (bytes, reason) in [
         (b"<html>not found</html>".to_vec(), "does not begin with GGUF"),
         (MODEL[..MODEL.len() / 2].to_vec(), "download it again"),
-        (other, "the architecture bloom is not supported"),
+        (other, "a vision projector, not a model"),
     ] {
         let (place, double) = (Place::new(), Double::serve(&bytes, []));
-        let error = place.pull_with(&double, &entry(&bytes), waits()).await.unwrap_err();
+        let error = place.pull_with(&double, &bytes, waits()).await.unwrap_err();
         assert!(matches!(&error, ModelStoreError::NotAModel { .. }), "{error}");
         assert!(error.to_string().contains(reason), "{error}");
         assert!(place.files().is_empty(), "{:?}", place.files());

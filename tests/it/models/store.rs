@@ -119,7 +119,7 @@ fn damage_is_found_and_told() {
     fs::remove_file(&path).unwrap();
     assert_eq!(place.verify(), [FileCondition::Missing]);
     let unknown = place.store.verify(Some(&name("b")), &StopFlag::default(), &|_| {});
-    assert!(unknown.unwrap_err().to_string().contains("there is: a"));
+    assert!(unknown.unwrap_err().to_string().contains("or one of: a"));
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl Stranger {
                         quantization: None,
                         context_length: None,
                         is_loaded: true,
-                        calls_tools: false,
+                        forms: vec!["chat".to_owned()], calls_tools: false,
                     };
                     let state = PeerState {
                         clock_ms: clock::now_ms(),

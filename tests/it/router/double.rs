@@ -96,6 +96,8 @@ impl Double {
         Ok(Generated {
             calls: Vec::new(),
             logprobs: Vec::new(),
+            vectors: Vec::new(),
+            sampling: None,
             thoughts: String::new(),
             stop_sequence: None,
             cached_tokens: None,
@@ -130,6 +132,10 @@ impl Actor for Double {
     ) -> Result<(), Failure> {
         let (pieces, mut reply) = match message {
             BackendMsg::Generate { pieces, reply, .. } => (pieces, reply),
+            BackendMsg::KeepAlive { reply, .. } => {
+                reply.send(Ok(()));
+                return Ok(());
+            }
             BackendMsg::Check { reply, .. } => {
                 reply.send(Ok(None));
                 return Ok(());

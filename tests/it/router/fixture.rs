@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::request::{RawRequest, RequestLimits};
 use bizra_domain::inference::{
     AnswerPiece, BackendError, FinishReason, Generated, InferenceError, ModelInfo, Tier,
@@ -72,6 +73,7 @@ impl Actor for Scripted {
         (): &mut (),
     ) -> Result<(), Failure> {
         match message {
+            BackendMsg::KeepAlive { reply, .. } => reply.send(Ok(())),
             BackendMsg::Models { reply } => {
                 reply.send(Some(vec![listed(self.name, self.tier, self.left() > 0)]));
             }
@@ -98,6 +100,8 @@ impl Actor for Scripted {
                     let whole = Generated {
                         calls: Vec::new(),
                         logprobs: Vec::new(),
+                        vectors: Vec::new(),
+                        sampling: None,
                         thoughts: String::new(),
                         stop_sequence: None,
                         cached_tokens: None,
@@ -230,7 +234,8 @@ pub(crate) fn listed(backend: &str, tier: Tier, is_available: bool) -> ModelInfo
     ModelInfo {
         calls_tools: false,
         reads_images: false,
-        decides: false,
+        forms: vec![Form::Chat, Form::Completion],
+        footprint: Default::default(),
         is_demo: false,
         aliases: Vec::new(),
         name: model(backend),

@@ -41,7 +41,7 @@ fn refusal(caller: Caller, path: &str, security: &Value) -> Option<u16> {
     let needs_token = !schemes.contains(&json!({}));
     let is_for_keys = match path.strip_prefix("/api/v1") {
         Some(path) => FOR_KEYS.contains(&path),
-        None => path.starts_with("/v1/") || path.starts_with("/api/"),
+        None => ["/v1/", "/v2/", "/api/", "/infill"].iter().any(|it| path.starts_with(it)),
     };
     match caller {
         _ if schemes.is_empty() => None,

@@ -1,9 +1,11 @@
 //! A small actor that fails on demand, and a tree to keep it in.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::restart::{Backoff, ChildRules, GroupRules, RestartIntensity};
@@ -24,6 +26,7 @@ use bizra_store::Store;
 
 pub(crate) mod random;
 pub(crate) mod remote;
+pub(crate) mod tiny_bert;
 pub(crate) mod tiny_gguf;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
@@ -252,6 +255,7 @@ pub(crate) fn gossip(
     let (metrics, events) = (&settings.metrics, settings.events.clone());
     let (places, reports, answers) = PeerPlace::all();
     GossipActor {
+        models: ModelStore::new(Path::new("absent"), 0),
         config: GossipConfig::default(),
         membership: Default::default(),
         identity: identity.clone(),

@@ -236,3 +236,27 @@ impl Random {
         bits as f32 / (1_u32 << 22) as f32 - 1.0
     }
 }
+
+/// Splits a GGUF file into two shards, as `llama-gguf-split` does.
+pub(crate) fn split(bytes: &[u8]) -> [Vec<u8>; 2] {
+    let mut reader = Cursor::new(bytes);
+    let content = gguf_file::Content::read(&mut reader).unwrap();
+    let mut names: Vec<&String> = content.tensor_infos.keys().collect();
+    names.sort();
+    let mut metadata: Vec<_> =
+        content.metadata.iter().map(|(key, value)| (key.as_str(), value)).collect();
+    metadata.sort_by_key(|(key, _)| *key);
+    let (first, second) = names.split_at(names.len() / 2);
+    [(0, first, &metadata[..]), (1, second, &[])].map(|(number, names, metadata)| {
+        let (number, count) = (Value::U16(number), Value::U16(2));
+        let metadata = [metadata, &[("split.no", &number), ("split.count", &count)]].concat();
+        let tensors: Vec<_> = names
+            .iter()
+            .map(|name| content.tensor(&mut reader, name, &Device::Cpu).unwrap())
+            .collect();
+        let tensors: Vec<_> = names.iter().map(|name| name.as_str()).zip(&tensors).collect();
+        let mut shard = Cursor::new(Vec::new());
+        gguf_file::write(&mut shard, &metadata, &tensors).unwrap();
+        shard.into_inner()
+    })
+}

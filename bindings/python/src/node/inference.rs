@@ -208,7 +208,7 @@ fn shown(model: &ModelInfo) -> Value {
         "loaded": model.is_loaded,
         "calls_tools": model.calls_tools,
         "reads_images": model.reads_images,
-        "decides": model.decides,
+        "decides": model.capabilities().contains(&"decision"),
         "last_seen": model.last_seen_ms,
         "note": model.note,
     })

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
+use bizra_engine::files::Stamp;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
 use bizra_engine::program::{Asked, KEY, Started, serve_command};
@@ -28,8 +29,8 @@ use crate::model_server::ServerAnswer;
 /// takes, on a slow machine.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 
-/// The longest line that an engine writes, in bytes: a call with all its arguments.
-const LINE_BYTES_MAX: u64 = 16 << 20;
+/// The longest line that an engine writes, in bytes: the vectors of the largest task.
+const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// Memory for one request beside the weights, in bytes.
 const REQUEST_BYTES: u64 = 4 << 30;
@@ -53,6 +54,19 @@ pub enum BuiltInError {
     },
 }
 
+/// Limits and kind of an engine process.
+#[derive(Clone, Copy, Debug)]
+pub struct BuiltInSettings {
+    /// Most memory of the process, in bytes.
+    pub memory_bytes: u64,
+    /// Limits of one request.
+    pub limits: GenerateLimits,
+    /// Threads that compute; `None` is as many as the node was told.
+    pub threads: Option<usize>,
+    /// Whether the model embeds or reranks.
+    pub is_encoder: bool,
+}
+
 /// A running engine with its model. Dropping it ends the process.
 #[derive(Debug)]
 pub struct BuiltInEngine {
@@ -65,21 +79,23 @@ pub struct BuiltInEngine {
 }
 
 impl BuiltInEngine {
-    /// Starts a process with at most so many bytes of memory, and waits until it has loaded the model.
+    /// Starts a process, and waits until it has loaded the model.
     ///
     /// # Errors
     /// See [`BuiltInError`].
     pub async fn start(
         source: &ModelSource,
-        memory_bytes: u64,
-        limits: GenerateLimits,
+        settings: BuiltInSettings,
     ) -> Result<Self, BuiltInError> {
+        let BuiltInSettings { memory_bytes, limits, threads, is_encoder } = settings;
         let fail = |error: io::Error| BuiltInError::Start(error.to_string());
         let path = match source {
             ModelSource::Path(path) => Some(path.as_path()),
             ModelSource::Embedded { .. } => None,
         };
-        let mut command = serve_command(path, memory_bytes).map_err(BuiltInError::Start)?;
+        let mut command =
+            serve_command(path, is_encoder, memory_bytes, threads).map_err(BuiltInError::Start)?;
+
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).map_err(|error| BuiltInError::Start(error.to_string()))?;
         let key = to_hex(&secret);
@@ -103,11 +119,20 @@ impl BuiltInEngine {
     /// See [`BuiltInError`].
     pub async fn start_alone(source: &ModelSource) -> Result<Self, BuiltInError> {
         let bytes = match source {
-            ModelSource::Path(path) => std::fs::metadata(path).map_or(0, |file| file.len()),
+            ModelSource::Path(path) => Stamp::of_model(path).map_or(0, |stamp| stamp.bytes()),
             ModelSource::Embedded { bytes, .. } => bytes.len() as u64,
         };
         let memory_bytes = bytes.saturating_mul(2).saturating_add(REQUEST_BYTES);
-        Self::start(source, memory_bytes, GenerateLimits::default()).await
+        Self::start(
+            source,
+            BuiltInSettings {
+                memory_bytes,
+                limits: GenerateLimits::default(),
+                threads: None,
+                is_encoder: false,
+            },
+        )
+        .await
     }
 
     /// Has the model read an answer that was made at `now` once, and say how well it fits, which

@@ -4,14 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::model_store::{Shard, hub};
 use bizra_engine::demo::DEMO;
-use bizra_engine::model::{LoadProblem, ModelSource};
-use bizra_engine::peek::{Peek, Stamp, peek, stem};
+use bizra_engine::files::Stamp;
+use bizra_engine::model::ModelSource;
+use bizra_engine::peek::{Peek, peek_bytes, stem};
 use bizra_engine::program::inspect;
 
-use crate::models::installed;
+use crate::edge::llama_server::LlamaServerSettings;
+use crate::models::{engine, installed};
 
 /// Files of the folder that are looked at, the first by name.
 const FILES_MAX: usize = 256;
@@ -33,6 +37,16 @@ pub struct FoundModel {
     pub projector: Option<Projector>,
     /// Which of its engines is meant.
     pub role: EngineRole,
+    /// llama.cpp, if it runs this model.
+    pub server: Option<Arc<LlamaServerSettings>>,
+}
+
+impl FoundModel {
+    /// Whether the model can be run, and serves requests of this form.
+    #[must_use]
+    pub fn serves(&self, form: Form) -> bool {
+        self.peek.as_ref().is_ok_and(|peek| peek.forms().contains(&form))
+    }
 }
 
 /// What an engine of a model is for. One serves every request, but for those that llama.cpp would answer wrongly.
@@ -42,8 +56,8 @@ pub enum EngineRole {
     Main,
     /// llama.cpp without speculation: it calls guessed tokens certain, and a request cannot turn that off.
     Logprobs,
-    /// The built-in engine: llama.cpp tells no log probabilities of a prompt.
-    PromptLogprobs,
+    /// The built-in engine: where it is faster, and for the log probabilities of a prompt, which llama.cpp does not give.
+    BuiltIn,
 }
 
 /// Where models are looked for.
@@ -52,10 +66,10 @@ pub struct LocalModels {
     /// Those that were named, the default first.
     named: Vec<ModelSource>,
     data_dir: Option<PathBuf>,
-    /// Whether [`llama_server`](crate::edge::llama_server) runs what the built-in engine does not.
-    has_server: bool,
-    /// What was read of files by their state: a header is read once.
-    read: Mutex<BTreeMap<Stamp, Result<Peek, String>>>,
+    /// The folder of `embedding.model`.
+    encoder: Option<PathBuf>,
+    /// Headers by the state of their files and by whether llama.cpp was there: each is read once.
+    read: Mutex<BTreeMap<(Stamp, bool), Result<Peek, String>>>,
     /// The same of models inside the program, by name. Reading one takes as long as a hundred requests.
     embedded: Mutex<BTreeMap<&'static str, Result<Peek, String>>>,
 }
@@ -67,54 +81,88 @@ impl LocalModels {
     pub fn new(named: Vec<ModelSource>, data_dir: Option<PathBuf>) -> Self {
         let named = if named.is_empty() { vec![DEMO] } else { named };
         let (read, embedded) = Default::default();
-        Self { named, data_dir, has_server: false, read, embedded }
+        Self { named, data_dir, encoder: None, read, embedded }
     }
 
-    /// The same where llama.cpp's server runs the files.
+    /// The same with the embedding model in `folder`.
     #[must_use]
-    pub fn with_server(self) -> Self {
-        Self { has_server: true, ..self }
+    pub fn with_encoder(self, folder: Option<PathBuf>) -> Self {
+        Self { encoder: folder, ..self }
     }
 
-    /// The state of the folder `models`: another one when a file of it has come or gone.
-    pub fn folder(&self) -> Option<Stamp> {
-        let folder = self.data_dir.as_ref()?.join("models");
-        fs::metadata(folder).ok().map(|metadata| Stamp::of(&metadata))
+    /// The state of the folders of models and engines: another one when a file has come or gone.
+    pub fn folders(&self) -> Option<Stamp> {
+        let data_dir = self.data_dir.as_ref()?;
+        Some(Stamp::of(
+            &["models", engine::FOLDER]
+                .iter()
+                .flat_map(|it| fs::metadata(data_dir.join(it)))
+                .collect::<Vec<_>>(),
+        ))
     }
 
-    /// Looks at all of them, at each file once; blocks for as long as that takes. The first is the
-    /// default: the first that was named, otherwise the latest file that can be read, otherwise the
-    /// demo.
+    /// Looks at all models, at each file once; blocks for as long as that takes. `server` runs those that it can.
+    ///
+    /// The first is the default: the first that was named, else the latest file that chats, one with a chat template first, else
+    /// an installed model that is damaged, so that its repair is asked for, else the demo.
     #[must_use]
-    pub fn look(&self) -> Vec<FoundModel> {
+    pub fn look(&self, server: Option<&Arc<LlamaServerSettings>>) -> Vec<FoundModel> {
         // A store that cannot be read is told of by those who change it.
-        let store = self.data_dir.as_deref().and_then(|data_dir| installed(data_dir).ok());
-        let stored = store.into_iter().flatten().map(|model| {
-            let file = model.file_name.map(|name| stem(Path::new(&name)));
-            let names = [Some(model.name), file].into_iter().flatten().collect();
-            (ModelSource::Path(model.path), names)
+        let store = self
+            .data_dir
+            .as_deref()
+            .and_then(|data_dir| installed(data_dir).ok())
+            .unwrap_or_default();
+        let stored = store.iter().map(|model| {
+            let file = model.file_name.as_ref().map(|name| stem(Path::new(name)));
+            let names = [model.name.clone()].into_iter().chain(file).chain(model.aliases.clone());
+            (ModelSource::Path(model.path.clone()), names.collect())
         });
         let files = self.data_dir.as_deref().map(files).unwrap_or_default();
-        let files = files.into_iter().map(|path| (ModelSource::Path(path), Vec::new()));
+        let unnamed = |path| (ModelSource::Path(path), Vec::new());
         let named = self.named.iter().map(|source| (source.clone(), Vec::new()));
-        let sources: Vec<_> = named.chain(stored).chain(files).collect();
-        self.read(sources.iter().map(|(source, _)| source));
+        let sources: Vec<_> = named
+            .chain(self.encoder.clone().map(unnamed))
+            .chain(stored)
+            .chain(files.into_iter().map(unnamed))
+            .collect();
+        self.read(sources.iter().map(|(source, _)| source), server.is_some());
+        let damage = |source: &ModelSource| {
+            store
+                .iter()
+                .find(|it| matches!(source, ModelSource::Path(path) if *path == it.path))?
+                .damage
+                .clone()
+        };
         let mut all: Vec<FoundModel> = Vec::new();
         for (source, names) in sources {
-            let seen = self.look_at(source);
-            let is_same = |other: &&mut FoundModel| {
+            let damage = damage(&source);
+            let seen = self.look_at(source, server);
+            let is_same = |other: &FoundModel| {
                 other.source == seen.source || (seen.stamp.is_some() && other.stamp == seen.stamp)
             };
-            match all.iter_mut().find(is_same) {
-                Some(known) => known.aliases.extend(names),
-                None => all.push(FoundModel { aliases: names, ..seen }),
+            let at = all.iter().position(is_same).unwrap_or(all.len());
+            if at == all.len() {
+                all.push(seen);
+            }
+            all[at].aliases.extend(names);
+            if let Some(damage) = damage {
+                all[at].peek = Err(damage);
             }
         }
         if let [ModelSource::Embedded { .. }] = *self.named {
-            let files = all.iter().enumerate().filter(|(_, seen)| seen.peek.is_ok());
-            let latest = files.max_by_key(|(_, seen)| seen.stamp.map(|stamp| stamp.modified()));
-            let latest = latest.map_or(0, |(at, _)| at);
-            all[..=latest].rotate_right(1);
+            let files = || all.iter().enumerate().skip(1);
+            let latest =
+                files().filter(|(_, seen)| seen.serves(Form::Chat)).max_by_key(|(_, seen)| {
+                    (
+                        seen.peek.as_ref().is_ok_and(|it| it.has_template),
+                        seen.stamp.map(|stamp| stamp.modified()),
+                    )
+                });
+            let default = latest
+                .or_else(|| files().find(|(_, seen)| damage(&seen.source).is_some()))
+                .map_or(0, |(at, _)| at);
+            all[..=default].rotate_right(1);
         }
         let mut taken = BTreeSet::new();
         for seen in &mut all {
@@ -134,62 +182,69 @@ impl LocalModels {
         }
         let present = |stamp: &Stamp| all.iter().any(|seen| seen.stamp == Some(*stamp));
         let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        read.retain(|stamp, _| present(stamp));
+        read.retain(|(stamp, _), _| present(stamp));
         all
     }
 
-    fn look_at(&self, source: ModelSource) -> FoundModel {
-        let (stamp, peek) = match &source {
+    fn look_at(
+        &self,
+        source: ModelSource,
+        server: Option<&Arc<LlamaServerSettings>>,
+    ) -> FoundModel {
+        let (stamp, mut peek) = match &source {
             ModelSource::Embedded { name, bytes, .. } => {
                 let mut known = self.embedded.lock().unwrap_or_else(PoisonError::into_inner);
                 let peek = known.entry(name).or_insert_with(|| {
-                    let peek = peek(|| Ok(*bytes), bytes.len() as u64, name, false);
-                    peek.map_err(|problem| message_of(&source, &problem))
+                    peek_bytes(bytes, name).map_err(|problem| message_of(&source, &problem))
                 });
                 (None, peek.clone())
             }
-            ModelSource::Path(path) => match fs::metadata(path) {
-                Err(error) => (None, Err(message_of(&source, &LoadProblem::from(error)))),
-                Ok(metadata) if !metadata.is_file() => {
-                    (None, Err(message_of(&source, &LoadProblem::NotAFile)))
-                }
-                Ok(metadata) => {
-                    let stamp = Stamp::of(&metadata);
+            ModelSource::Path(path) => match Stamp::of_model(path) {
+                Err(problem) => (None, Err(message_of(&source, &problem))),
+                Ok(stamp) => {
                     let read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
                     let changed = || Err(message_of(&source, &"it changes while it is read"));
-                    (Some(stamp), read.get(&stamp).cloned().unwrap_or_else(changed))
+                    (
+                        Some(stamp),
+                        read.get(&(stamp, server.is_some())).cloned().unwrap_or_else(changed),
+                    )
                 }
             },
         };
+        // llama.cpp scores BERT cross-encoders wrongly, and does not read folders.
+        let is_own_encoder =
+            peek.as_ref().is_ok_and(|it| it.form.is_task() && it.needs_server.is_none());
+        let server = server.filter(|_| stamp.is_some() && !is_own_encoder).cloned();
+        if let (None, Ok(Peek { name, needs_server: Some(reason), .. })) = (&server, &peek) {
+            peek = Err(format!(
+                "model {name} needs llama.cpp: run bizra engine install. In the built-in engine, {reason}"
+            ));
+        }
         let projector = match &source {
-            ModelSource::Path(path) if self.has_server => Projector::beside(path),
+            ModelSource::Path(path) if server.is_some() => Projector::beside(path),
             _ => None,
         };
         let (name, aliases) = (String::new(), Vec::new());
-        FoundModel { name, aliases, source, stamp, peek, projector, role: EngineRole::Main }
+        FoundModel { name, aliases, source, stamp, peek, projector, role: EngineRole::Main, server }
     }
 
     /// Reads the headers of files that were not read in this state.
-    fn read<'s>(&self, sources: impl Iterator<Item = &'s ModelSource>) {
+    fn read<'s>(&self, sources: impl Iterator<Item = &'s ModelSource>, has_server: bool) {
         let known = || self.read.lock().unwrap_or_else(PoisonError::into_inner);
         let unread = sources.filter_map(|source| {
             let ModelSource::Path(path) = source else { return None };
-            let metadata = fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
-            Some((Stamp::of(&metadata), path.clone()))
+            Some(((Stamp::of_model(path).ok()?, has_server), path.clone()))
         });
-        let unread: BTreeMap<Stamp, PathBuf> =
+        let unread: BTreeMap<_, PathBuf> =
             unread.filter(|(stamp, _)| !known().contains_key(stamp)).collect();
         let (stamps, paths): (Vec<_>, Vec<_>) = unread.into_iter().unzip();
-        let seen = inspect(&paths, self.has_server).into_iter().zip(paths);
+        let seen = inspect(&paths, has_server).into_iter().zip(paths);
         let seen = seen.map(|(seen, path)| {
             seen.map_err(|reason| message_of(&ModelSource::Path(path), &reason))
         });
         known().extend(stamps.into_iter().zip(seen));
     }
 }
-
-/// How the names of projectors begin.
-const PROJECTOR: &str = "mmproj";
 
 /// The part of a model that sees, which has a file of its own beside the model's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -201,27 +256,32 @@ pub struct Projector {
 }
 
 impl Projector {
-    /// That of the model `m.gguf` is `mmproj-m.gguf`, or the only `mmproj*.gguf` where there is no other model.
-    fn beside(model: &Path) -> Option<Self> {
-        let folder = model.parent()?;
-        let exact = folder.join(format!("{PROJECTOR}-{}", model.file_name()?.to_str()?));
-        let path = if exact.is_file() {
-            exact
-        } else {
-            let (projectors, models): (Vec<_>, Vec<_>) =
-                gguf_files(folder).into_iter().partition(|path| is_projector(path));
-            match (&*projectors, &*models) {
-                ([projector], [_]) => projector.clone(),
-                _ => return None,
+    /// That of the model `m.gguf` is `mmproj-m.gguf`, or the only `*mmproj*.gguf` where there is no other model.
+    pub(crate) fn beside(model: &Path) -> Option<Self> {
+        let folder = std::path::absolute(model).ok()?.parent()?.to_owned();
+        let exact = folder.join(format!("mmproj-{}", model.file_name()?.to_str()?));
+        let path = match &Self::all_in(&folder)[..] {
+            _ if exact.is_file() => exact,
+            [projector]
+                if model_files_in(&folder).len() == 1
+                    && model.extension().is_some_and(|it| it == "gguf") =>
+            {
+                projector.clone()
             }
+            _ => return None,
         };
         let bytes = fs::metadata(&path).ok()?.len();
         Some(Self { path, bytes })
     }
+
+    /// The projectors in a folder, by name.
+    pub(crate) fn all_in(folder: &Path) -> Vec<PathBuf> {
+        gguf_files(folder).into_iter().filter(|path| is_projector(path)).collect()
+    }
 }
 
-fn is_projector(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(PROJECTOR.as_bytes()))
+pub(crate) fn is_projector(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| hub::is_projector(&name.to_string_lossy()))
 }
 
 /// The names of a model, the best first: its own, and its file's.
@@ -235,17 +295,27 @@ fn names(seen: &FoundModel) -> Vec<String> {
 
 /// The model files of the data directory's folder, by name.
 fn files(data_dir: &Path) -> Vec<PathBuf> {
-    let mut files = gguf_files(&data_dir.join("models"));
-    files.retain(|path| !is_projector(path));
-    files.sort();
+    let mut files = model_files_in(&data_dir.join("models"));
     files.truncate(FILES_MAX);
     files
+}
+
+/// One file for each model in a folder: no projectors, and no shards but the first.
+fn model_files_in(folder: &Path) -> Vec<PathBuf> {
+    let is_later_shard =
+        |path: &Path| path.to_str().and_then(Shard::parse).is_some_and(|it| it.number > 1);
+    gguf_files(folder)
+        .into_iter()
+        .filter(|path| !is_projector(path) && !is_later_shard(path))
+        .collect()
 }
 
 fn gguf_files(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let is_gguf = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "gguf");
-    entries.map(|entry| entry.path()).filter(is_gguf).collect()
+    let mut files: Vec<_> = entries.map(|entry| entry.path()).filter(is_gguf).collect();
+    files.sort();
+    files
 }
 
 fn message_of(source: &ModelSource, problem: &dyn Display) -> String {

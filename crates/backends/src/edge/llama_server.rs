@@ -7,18 +7,21 @@
 //! autumn 2026, llama.cpp issue 28249), so the node breaks their spelling before.
 
 mod sequence;
+mod task;
 
+use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
-use bizra_config::{EdgeConfig, Engine, Speculation};
-use bizra_domain::inference::answer::ServerError;
+use bizra_config::{EdgeConfig, Engine, KvCacheType, Speculation};
+use bizra_domain::inference::answer::{AnswerPart, ServerError};
 use bizra_domain::inference::conversation::{ChatTurn, Form, Role, plain_text};
 use bizra_domain::inference::kv_cache::{KvScheduler, SequenceRequest};
 use bizra_domain::inference::schema::simplify;
+use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tools::{AnswerFormat, move_references};
 use bizra_domain::inference::{
     InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT,
@@ -40,8 +43,8 @@ use crate::edge::llama_server::sequence::{Scheduler, Sequence};
 use crate::edge::process::{EngineProcess, LIFE_WAIT, Process};
 use crate::model_server::ServerAnswer;
 use crate::models::engine::installed;
-use crate::openai::OpenAiServer;
 use crate::openai::chat::{ExpectedAnswer, body, message};
+use crate::openai::{OpenAiServer, OpenAiStream};
 use crate::upstream::{Access, ServerWaits};
 
 /// What the program is called.
@@ -50,8 +53,11 @@ pub const PROGRAM: &str = "llama-server";
 /// The longest that a model may take to load: a hundred gigabytes from a slow disk.
 const LOAD_WAIT: Duration = Duration::from_secs(900);
 
+/// Time limit for telling its version or its devices.
+const QUERY_WAIT: Duration = Duration::from_secs(30);
+
 /// Pause between looks whether it has loaded.
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 /// A server that is silent for so long is asked whether it lives.
 const LIFE_PAUSE: Duration = Duration::from_millis(500);
@@ -86,17 +92,27 @@ pub struct LlamaServerSettings {
     pub speculation: Speculation,
     /// Whether the built-in engine serves where the program does not start.
     pub is_optional: bool,
+    /// Memory of the GPUs that it uses, in bytes; 0 without any, and until they were listed.
+    pub gpu_bytes: u64,
+    /// Number format of the KV cache.
+    pub kv_cache_type: KvCacheType,
+    /// Further arguments.
+    pub args: Vec<String>,
+    /// The kind of request that the model is made for.
+    pub form: Form,
+    /// Whether the model's file has a chat template.
+    pub has_template: bool,
 }
 
 /// Requests at once unless the configuration says otherwise: they share each pass through the weights.
 const PARALLEL: usize = 4;
 
 impl LlamaServerSettings {
-    /// How the configuration wants it started: the one that it names, that of the `PATH`, or what
-    /// `bizra engine install` brought to `data_dir`. `None` where the built-in engine serves.
+    /// How the configuration wants it started: the one that it names, what `bizra engine install`
+    /// brought to `data_dir`, or that of the `PATH`. `None` where the built-in engine serves.
     #[must_use]
     pub fn from_config(config: &EdgeConfig, data_dir: &Path) -> Option<Self> {
-        let found = config.llama_server.clone().or_else(on_path).or_else(|| installed(data_dir));
+        let found = config.llama_server.clone().or_else(|| installed(data_dir)).or_else(on_path);
         let program = match config.engine {
             Engine::BuiltIn => None,
             Engine::Auto => found,
@@ -106,15 +122,26 @@ impl LlamaServerSettings {
         let parallel = if config.parallel == 0 { PARALLEL } else { config.parallel };
         let is_optional = config.engine == Engine::Auto;
         let EdgeConfig { threads, speculation, .. } = *config;
-        Some(Self {
-            program,
+        Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
+    }
+}
+
+impl Default for LlamaServerSettings {
+    fn default() -> Self {
+        Self {
+            program: PROGRAM.into(),
             context_tokens: 0,
             projector: None,
-            parallel,
-            threads,
-            speculation,
-            is_optional,
-        })
+            parallel: PARALLEL,
+            threads: 0,
+            speculation: Speculation::None,
+            is_optional: false,
+            gpu_bytes: 0,
+            kv_cache_type: KvCacheType::default(),
+            args: Vec::new(),
+            form: Form::Chat,
+            has_template: true,
+        }
     }
 }
 
@@ -157,14 +184,39 @@ pub fn on_path() -> Option<PathBuf> {
 /// # Errors
 /// What it says instead, or why it does not start.
 pub fn version(program: &Path) -> Result<String, String> {
-    let output = Command::new(program).arg("--version").stdin(Stdio::null()).output();
-    let output = output.map_err(|error| error.to_string())?;
-    // llama.cpp says it as an error.
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    match said.lines().find_map(|line| line.strip_prefix("version: ")) {
-        Some(version) if output.status.success() => Ok(version.to_owned()),
-        _ => Err(said.lines().next_back().unwrap_or("it says nothing").to_owned()),
+    let output = output_of(program, "--version")?;
+    let version = output.lines().find_map(|line| line.strip_prefix("version: "));
+    version.map(str::to_owned).ok_or_else(|| "it does not tell its version".to_owned())
+}
+
+/// All that `program` prints for one argument, or its last line if it fails. Blocks for up to [`QUERY_WAIT`].
+pub(crate) fn output_of(program: &Path, argument: &str) -> Result<String, String> {
+    let run = || {
+        let (mut reader, writer) = std::io::pipe()?;
+        let mut child = Command::new(program)
+            .arg(argument)
+            .stdin(Stdio::null())
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn()?;
+        let (sender, receiver) = std::sync::mpsc::channel();
+        std::thread::Builder::new().spawn(move || {
+            let mut output = Vec::new();
+            let _ = (&mut reader).take(1 << 20).read_to_end(&mut output);
+            sender.send(output)
+        })?;
+        // A GPU driver can hang.
+        let output = receiver.recv_timeout(QUERY_WAIT).inspect_err(|_| _ = child.kill());
+        std::io::Result::Ok((
+            child.wait()?,
+            String::from_utf8_lossy(&output.unwrap_or_default()).into_owned(),
+        ))
+    };
+    match run().map_err(|error| error.to_string())? {
+        (status, output) if status.success() => Ok(output),
+        (status, output) => {
+            Err(output.lines().next_back().map_or_else(|| status.to_string(), str::to_owned))
+        }
     }
 }
 
@@ -177,6 +229,8 @@ pub struct LlamaServer {
     build: String,
     has_template: bool,
     control: ControlTokens,
+    /// Held while a batch of a task has the whole context.
+    batch: tokio::sync::Mutex<()>,
 }
 
 impl LlamaServer {
@@ -222,6 +276,19 @@ impl LlamaServer {
         // Prompts that no place holds any more: gigabytes beside those that the node counts.
         command.env("LLAMA_ARG_CACHE_RAM", "0");
         command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
+        if settings.form.is_task() {
+            // An encoder must read an input in one batch.
+            command.envs(
+                ["LLAMA_ARG_BATCH", "LLAMA_ARG_UBATCH"]
+                    .map(|name| (name, settings.context_tokens.to_string())),
+            );
+            command.arg(if settings.form == Form::Rerank { "--rerank" } else { "--embedding" });
+        }
+        if settings.kv_cache_type != KvCacheType::default() {
+            let (name, _) = settings.kv_cache_type.layout();
+            command.args(["--cache-type-k", name, "--cache-type-v", name]);
+        }
+        command.args(&settings.args);
         if settings.speculation == Speculation::NgramMod {
             // Older builds overlook the variable, and would end over an argument.
             command.env("LLAMA_ARG_SPEC_TYPE", "ngram-mod");
@@ -237,7 +304,10 @@ impl LlamaServer {
             between_tokens: PROGRESS_WAIT,
             ..ServerWaits::default()
         };
-        let server = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?;
+        let server =
+            OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?.of_llama_cpp();
+        let path = model.to_owned();
+        let control = tokio::task::spawn_blocking(move || control_tokens(&path));
         let ready = async {
             while server.call("health", None).await.is_err() {
                 sleep(LOOK_PAUSE).await;
@@ -254,8 +324,6 @@ impl LlamaServer {
         }
         let props = server.call("props", None).await?;
         let text = |name: &str| props[name].as_str().unwrap_or_default();
-        let path = model.to_owned();
-        let control = tokio::task::spawn_blocking(move || control_tokens(&path));
         let control = control.await.unwrap_or_else(|panic| Err(panic.to_string()));
         let control = control.and_then(|texts| ControlTokens::of(texts.iter().map(String::as_str)));
         let mut build = text("build_info").to_owned();
@@ -272,7 +340,8 @@ impl LlamaServer {
             process,
             scheduler: Scheduler::new(KvScheduler::new(context, slots)),
             build: format!("llama.cpp {build}"),
-            has_template: !text("chat_template").is_empty(),
+            has_template: settings.has_template,
+            batch: tokio::sync::Mutex::default(),
             control: control.map_err(EngineError::Header)?,
         })
     }
@@ -304,6 +373,11 @@ impl LlamaServer {
             let questions = self.control.broken(&request.prompt);
             let decided = self.server.decide("", questions.as_ref().unwrap_or(&request.prompt));
             return sequence.run(decided, 1).await;
+        }
+        if let Some(task) = Task::of(request) {
+            let computed =
+                async { Ok(OpenAiStream::Whole(vec![AnswerPart::End(self.compute(task).await?)])) };
+            return sequence.run(computed, 1).await;
         }
         let (form, mut body, expected) = self.prepare(request, now).await?;
         let token_ids = self.tokenize(form, &body).await?;
@@ -342,7 +416,7 @@ impl LlamaServer {
                 Form::Chat => {
                     self.server.call("apply-template", Some(&json!(body))).await?["prompt"].take()
                 }
-                Form::Completion | Form::Decision => json!(body.get("prompt")),
+                _ => json!(body.get("prompt")),
             };
             let asked = json!({ "content": prompt, "add_special": true });
             Ok(self.server.call("tokenize", Some(&asked)).await?["tokens"].take())
@@ -377,7 +451,8 @@ impl LlamaServer {
         let is_call = forced.is_some();
         request = forced.unwrap_or(request);
         if request.form == Form::Chat && !self.has_template {
-            request.prompt = plain_text(request.messages());
+            let text = plain_text(request.messages());
+            request.prompt = self.control.broken(&text).unwrap_or(text);
             request.form = Form::Completion;
         }
         if let Some(AnswerFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
@@ -394,13 +469,9 @@ impl LlamaServer {
         let mut body = body("", &request);
         // An event for each batch of the prompt, so that silence means that nothing goes on.
         body.insert("return_progress".to_owned(), true.into());
-        if !request.stop.is_empty() {
-            // Which of them ended the text is told only among the details, of which no other is wanted.
-            body.insert("verbose".to_owned(), true.into());
-            body.insert("response_fields".to_owned(), json!(["stopping_word"]));
-        }
+        let stop = self.server.take_stop(&request, &mut body);
         if request.form == Form::Completion {
-            let asked = ExpectedAnswer { is_call, ..ExpectedAnswer::default() };
+            let asked = ExpectedAnswer { is_call, stop, ..ExpectedAnswer::default() };
             return Ok((Form::Completion, body, asked));
         }
         // Told by a replay as well. Templates that ask the clock themselves get today's.
@@ -417,7 +488,7 @@ impl LlamaServer {
         }
         let begun = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
         let begun = begun.map(|text| self.control.broken(&text).unwrap_or(text));
-        Ok((Form::Chat, body, ExpectedAnswer { is_call, begun: begun.unwrap_or_default() }))
+        Ok((Form::Chat, body, ExpectedAnswer { is_call, stop, begun: begun.unwrap_or_default() }))
     }
 
     /// Arranges a conversation as the model's chat template takes it, if it does not just take turns.
@@ -570,15 +641,8 @@ mod tests {
         let start = async |script: &str, mode: u32| {
             fs::write(&program, script).unwrap();
             fs::set_permissions(&program, fs::Permissions::from_mode(mode)).unwrap();
-            let settings = LlamaServerSettings {
-                program: program.clone(),
-                context_tokens: 0,
-                projector: None,
-                parallel: 1,
-                threads: 0,
-                speculation: Speculation::None,
-                is_optional: false,
-            };
+            let settings =
+                LlamaServerSettings { program: program.clone(), ..LlamaServerSettings::default() };
             LlamaServer::start(Path::new("absent.gguf"), &settings).await.unwrap_err()
         };
         for (script, mode) in [("#!/bin/sh\n", 0o644), ("#!/absent\n", 0o755)] {

@@ -33,7 +33,7 @@ pub enum ModelStoreError {
     #[error(transparent)]
     Catalogue(#[from] CatalogueError),
     /// There is no model of this name, neither here nor in the catalogue.
-    #[error("there is no model {name}; there is: {}", known.join(", "))]
+    #[error("there is no model {name}; name a repository as hf.co/OWNER/REPO, or one of: {}", known.join(", "))]
     Unknown {
         /// The name.
         name: String,
@@ -70,8 +70,8 @@ pub enum ModelStoreError {
         /// Why not.
         reason: String,
     },
-    /// What came is not what the catalogue describes.
-    #[error("what came has SHA-256 {found} where the catalogue has {expected}; it was thrown away")]
+    /// A download does not have its digest.
+    #[error("what came has SHA-256 {found} where {expected} was announced; it was thrown away")]
     Digest {
         /// What it hashes to.
         found: Sha256,
@@ -95,20 +95,27 @@ pub enum ModelStoreError {
         /// What the last came to.
         reason: String,
     },
-    /// Nothing came at the first try, and there is another source.
-    #[error("{0}")]
-    Unreachable(String),
-    /// Each source failed.
-    #[error("no source has it: {}", .0.join("; "))]
-    NoSource(Vec<String>),
-    /// A wheel is not what it should be.
-    #[error("{wheel}: {reason}")]
-    Wheel {
-        /// Its name.
-        wheel: String,
-        /// What is wrong.
+    /// A server does not answer.
+    #[error(
+        "{host} cannot be reached: {reason}; check the network, or name a mirror with HF_ENDPOINT"
+    )]
+    Unreachable {
+        /// The server.
+        host: String,
+        /// The last failure.
         reason: String,
     },
+    /// A repository has nothing that can be pulled, or may not be read.
+    #[error("{name}: {reason}")]
+    Repository {
+        /// The name on the hub.
+        name: String,
+        /// The cause, and what to do.
+        reason: String,
+    },
+    /// No member provides a model.
+    #[error("{0}")]
+    Member(String),
     /// llama.cpp cannot be brought; says why.
     #[error("llama.cpp is not installed: {0}")]
     Engine(String),
@@ -135,20 +142,5 @@ pub enum ModelStoreError {
 impl ModelStoreError {
     pub(super) fn io(path: &Path, source: io::Error) -> Self {
         Self::Io { path: path.to_owned(), source }
-    }
-
-    /// Whether another source of the same model may do better.
-    pub(super) fn is_of_source(&self) -> bool {
-        matches!(
-            self,
-            Self::Address(_)
-                | Self::Digest { .. }
-                | Self::Exhausted { .. }
-                | Self::NotAModel { .. }
-                | Self::Refused(_)
-                | Self::TooMuch(_)
-                | Self::Unreachable(_)
-                | Self::Wheel { .. }
-        )
     }
 }

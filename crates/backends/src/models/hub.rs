@@ -1,29 +1,31 @@
-//! Where models are fetched from, the model hub and Python's package index: one request for a file,
-//! wherever it leads.
+//! HTTP requests for the files of the model hub and for engine releases.
 //!
 //! Redirects are followed here and not by the HTTP client, because each is a decision: over TLS only,
 //! never from the outside to this machine, and the token goes to nobody but the hub itself. (The crate
-//! `hf-hub` knows only the hub, so all of this would be needed beside it for the index.)
+//! `hf-hub` knows only the hub, so all of this would be needed beside it for engines.)
 
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bizra_domain::model_store::catalogue::{DownloadSource, ModelFile};
 use bizra_domain::model_store::transfer::{
     PAUSE_FIRST, REDIRECTS_MAX, RangeRequest, ResponseHead, TransferError, TransferStep, judge,
-    may_follow,
+    may_follow, pause,
 };
 use bizra_os::clock;
 use reqwest::header::{
-    ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG,
-    HeaderMap, HeaderName, HeaderValue, IF_RANGE, LOCATION, RANGE, RETRY_AFTER,
+    ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, ETAG,
+    HeaderMap, HeaderName, HeaderValue, IF_RANGE, LINK, LOCATION, RANGE, RETRY_AFTER,
 };
 use reqwest::{Client, Response, Url, redirect};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::models::ModelStoreError;
-use crate::models::packages::{PAGE_FORMS, Packages};
+use crate::models::plan::Members;
+use crate::upstream::{read_at_most, reason_of};
+
+/// Attempts at a listing or a small file.
+const READ_TRIES: u32 = 3;
 
 /// How long a hub may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +62,11 @@ impl Default for HubWaits {
     }
 }
 
-/// The hub and the package index; cheap to clone.
+/// The sources of downloads; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Hub {
-    endpoint: Url,
-    pub(super) packages: Packages,
+    pub(super) endpoint: Url,
+    pub(super) members: Option<Arc<dyn Members>>,
     /// Marked as sensitive, so that nothing prints it.
     token: Option<HeaderValue>,
     is_offline: bool,
@@ -106,13 +108,10 @@ impl Hub {
     /// # Errors
     /// As [`Hub::new`].
     pub fn from_config(models: &bizra_config::ModelsConfig) -> Result<Self, ModelStoreError> {
-        let hub =
-            Self::new(&models.endpoint, models.token.expose(), models.offline, HubWaits::default());
-        Ok(hub?.with_packages(models.python_index.expose()))
+        Self::new(&models.endpoint, models.token.expose(), models.offline, HubWaits::default())
     }
 
-    /// The hub at `endpoint`, an https address or http on this machine, and the official package
-    /// index. `token` may be empty. Connects to nothing yet.
+    /// The hub at `endpoint`, an https address or http on this machine. `token` may be empty. Connects to nothing yet.
     ///
     /// # Errors
     /// When the address is none of these, or the token cannot be sent.
@@ -140,24 +139,18 @@ impl Hub {
         let token = token.transpose().map_err(|_| {
             ModelStoreError::Address("HF_TOKEN has characters that no token has".into())
         })?;
-        let packages = Packages(address(bizra_config::PYTHON_INDEX));
-        Ok(Self { endpoint, packages, token, is_offline, waits, client: Arc::default() })
+        Ok(Self { endpoint, members: None, token, is_offline, waits, client: Arc::default() })
     }
 
-    /// The same with the package index at `index`: an https address or http on this machine, which may
-    /// name a user and a password. Any other is an error only for what is fetched from there.
+    /// The same, which first asks `members` for each file.
     #[must_use]
-    pub fn with_packages(self, index: &str) -> Self {
-        Self { packages: Packages(address(index)), ..self }
+    pub fn with_members(self, members: Arc<dyn Members>) -> Self {
+        Self { members: Some(members), ..self }
     }
 
-    /// The name of the server that has a file, for people.
-    pub fn host(&self, file: &ModelFile) -> &str {
-        let url = match &file.from {
-            DownloadSource::Hub { .. } => Some(&self.endpoint),
-            DownloadSource::Wheel(_) => self.packages.0.as_ref(),
-        };
-        url.and_then(Url::host_str).unwrap_or("the package index")
+    /// The name of the hub's server, for people.
+    pub fn host(&self) -> &str {
+        self.endpoint.host_str().unwrap_or_default()
     }
 
     pub(super) fn is_offline(&self) -> bool {
@@ -181,19 +174,55 @@ impl Hub {
         }
     }
 
-    /// The address of what is downloaded for `file`. The index is asked for that of a wheel.
-    pub(super) async fn locate(&self, file: &ModelFile) -> Result<Url, Missed> {
-        match &file.from {
-            DownloadSource::Hub { repository, revision } => {
-                let path = format!("{repository}/resolve/{revision}/{}", file.path);
-                Ok(below(&self.endpoint, &path))
-            }
-            DownloadSource::Wheel(wheel) => self.locate_wheel(wheel).await,
+    /// Reads a body of at most `bytes_max` into memory, with the address of the next page if there is one.
+    pub(super) async fn read(
+        &self,
+        url: &Url,
+        bytes_max: usize,
+    ) -> Result<(Vec<u8>, Option<Url>), ModelStoreError> {
+        let mut failures = 0;
+        loop {
+            let (reason, after) = match self.try_read(url, bytes_max).await {
+                Ok(page) => return Ok(page),
+                Err(Missed::Fatal(error)) => return Err(error),
+                Err(Missed::Retry { reason, after }) => (reason, after),
+                Err(Missed::Restart) => ("an unexpected range".to_owned(), None),
+            };
+            failures += 1;
+            // Somebody waits for this without any progress to look at.
+            let Some(wait) = pause(failures, self.waits.pause, clock::random_fraction(), after)
+                .filter(|_| failures < READ_TRIES)
+            else {
+                return Err(ModelStoreError::Unreachable {
+                    host: url.host_str().unwrap_or_default().to_owned(),
+                    reason,
+                });
+            };
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    async fn try_read(
+        &self,
+        url: &Url,
+        bytes_max: usize,
+    ) -> Result<(Vec<u8>, Option<Url>), Missed> {
+        let response = self.open(url, 0, None, None).await?.response;
+        let links = text(response.headers(), &LINK).unwrap_or_default();
+        let next = links
+            .split(',')
+            .find(|link| link.contains("rel=\"next\""))
+            .and_then(|link| link.split(['<', '>']).nth(1));
+        let next = next.map(|link| follow(is_loopback(url), url, link)).transpose()?;
+        match tokio::time::timeout(self.waits.pace * 5, read_at_most(response, bytes_max)).await {
+            Ok(Ok(bytes)) => Ok((bytes, next)),
+            Ok(Err(error)) => Err(retry(error.to_string())),
+            Err(_) => Err(retry("it comes too slowly".to_owned())),
         }
     }
 
     /// Asks for what is at `start`: a file of `total` bytes, from byte `from` on if that is more than
-    /// none, and only if it is the version `etag` still; or, without `total`, a page of the index.
+    /// none, and only if it is the version `etag` still; or, without `total`, a body of any size.
     pub(super) async fn open(
         &self,
         start: &Url,
@@ -205,7 +234,7 @@ impl Hub {
         for _ in 0..=REDIRECTS_MAX {
             let is_hub = url.origin() == self.endpoint.origin();
             let token = self.token.as_ref().filter(|_| is_hub);
-            let response = self.ask(&url, from, total.is_none(), etag, token).await?;
+            let response = self.ask(&url, from, etag, token).await?;
             let asked = RangeRequest {
                 from,
                 total: total.unwrap_or(u64::MAX),
@@ -244,16 +273,14 @@ impl Hub {
         &self,
         url: &Url,
         from: u64,
-        is_page: bool,
+
         etag: Option<&str>,
         token: Option<&HeaderValue>,
     ) -> Result<Response, Missed> {
         let client = self.client(url).map_err(Missed::Fatal)?;
         // What is hashed is the file, not a packed form of it.
         let mut request = client.get(url.clone()).header(ACCEPT_ENCODING, "identity");
-        if is_page {
-            request = request.header(ACCEPT, PAGE_FORMS);
-        }
+
         if from > 0 {
             request = request.header(RANGE, format!("bytes={from}-"));
             if let Some(etag) = etag {
@@ -275,22 +302,24 @@ impl Hub {
 }
 
 /// An https address, or one of http on this machine.
-fn address(text: &str) -> Option<Url> {
+pub(super) fn address(text: &str) -> Option<Url> {
     let url: Url = text.trim_end_matches('/').parse().ok()?;
     let is_safe = url.scheme() == "https" || (url.scheme() == "http" && is_loopback(&url));
     (is_safe && url.has_host()).then_some(url)
 }
 
-/// The address `path` below `base`.
-pub(super) fn below(base: &Url, path: &str) -> Url {
+/// The address below `base` with these segments, which may hold slashes.
+pub(super) fn below(base: &Url, path: &[&str]) -> Url {
     let mut url = base.clone();
-    url.set_path(&format!("{}/{path}", base.path().trim_end_matches('/')));
+    if let Ok(mut segments) = url.path_segments_mut() {
+        segments.pop_if_empty().extend(path.iter().flat_map(|it| it.split('/')));
+    }
     url
 }
 
 /// Where a link or a redirect leads, if it may be followed from an address on this machine or from
 /// one elsewhere.
-pub(super) fn follow(is_from_loopback: bool, from: &Url, link: &str) -> Result<Url, Missed> {
+fn follow(is_from_loopback: bool, from: &Url, link: &str) -> Result<Url, Missed> {
     let refused = |reason: String| Missed::Fatal(ModelStoreError::Address(reason));
     let target = from.join(link);
     let target = target.map_err(|error| {
@@ -306,12 +335,12 @@ pub(super) fn follow(is_from_loopback: bool, from: &Url, link: &str) -> Result<U
     Err(refused(format!("the server sent the request on to {place}, which is not followed")))
 }
 
-pub(super) fn retry(reason: String) -> Missed {
+fn retry(reason: String) -> Missed {
     Missed::Retry { reason, after: None }
 }
 
 /// Whether an address is on this machine by its text; names are not looked up.
-pub(super) fn is_loopback(url: &Url) -> bool {
+fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match host.parse::<IpAddr>() {
@@ -368,16 +397,6 @@ fn retry_after(text: &str) -> Option<Duration> {
     let date = jiff::fmt::rfc2822::parse(text.trim()).ok()?;
     let wait_ms = date.timestamp().as_millisecond().saturating_sub(clock::now_ms());
     Some(Duration::from_millis(u64::try_from(wait_ms).unwrap_or(0)))
-}
-
-/// The innermost cause, short and on one line: reqwest's own text repeats the address, which may
-/// hold a signature of the hub's.
-pub(super) fn reason_of(error: &reqwest::Error) -> String {
-    let mut cause: &dyn std::error::Error = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string().chars().map(|c| if c.is_control() { ' ' } else { c }).take(300).collect()
 }
 
 #[cfg(test)]

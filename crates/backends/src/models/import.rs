@@ -1,28 +1,31 @@
-//! Brings a file of this machine into the store.
+//! Installs a model from files of this machine: GGUF with all shards and the projector, or a safetensors folder.
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_domain::model_store::{BYTES_MAX, ModelName, PullProgress, PullStage};
-use bizra_proof::bytes;
+use bizra_domain::model_store::{BYTES_MAX, Blob, ModelName, PullProgress, PullStage};
+use bizra_engine::files::model_files;
 
-use crate::models::index::Arrival;
+use crate::edge::catalogue::Projector;
+use crate::models::caches::CachedModel;
+use crate::models::conversion::{self, Conversion};
+use crate::models::index::{Arrival, Staged};
 use crate::models::inspect::inspect;
-use crate::models::part::{PartialFile, StopFlag};
+use crate::models::part::{PartialFile, StopFlag, finish, hash, random_name};
 use crate::models::{Installed, ModelStore, ModelStoreError, STRIDE, Tell};
 
 /// Files that imports which were cut off left, looked at for each import.
 const LEFT_MAX: usize = 256;
 
 impl ModelStore {
-    /// Copies the file at `path` into the store, or makes a second link to it (`is_linked`, on the
-    /// same file system only). Without a `name` it gets that of its entry in the catalogue, if it has
-    /// the digest of one, otherwise that of the file. Blocks for as long as reading it takes.
+    /// Copies the model at `path` into the store, or links to its files (`is_linked`). A folder with safetensors is
+    /// converted. Without a `name` it gets that of the catalogue entry with its digest, otherwise that of the file.
+    /// Blocks for as long as reading it takes.
     ///
     /// # Errors
-    /// When it is no model that the engine can run, does not fit, or has no name.
+    /// When it is no model, does not fit, or has no name.
     pub fn import(
         &self,
         path: &Path,
@@ -32,91 +35,151 @@ impl ModelStore {
         now_ms: u64,
         tell: Tell<'_>,
     ) -> Result<Installed, ModelStoreError> {
-        let fail = |source| ModelStoreError::io(path, source);
-        let found = fs::metadata(path).map_err(fail)?;
+        let stop = StopFlag::default();
+        let file_name = std::path::absolute(path)
+            .ok()
+            .and_then(|it| Some(it.file_name()?.to_str()?.to_owned()))
+            .unwrap_or_default();
+        let (mut projector, mut converted_from) = (None, Vec::new());
+        let files = if path.join("config.json").is_file() {
+            for weights in conversion::weights_in(path) {
+                converted_from.push(stage_link(&weights, &stop, &|_| {})?.blob);
+            }
+            let conversion =
+                Conversion::plan(path, &file_name, None, &converted_from, self.memory())?;
+            vec![conversion.run(self, path, &stop, tell)?]
+        } else {
+            projector = Projector::beside(path).map(|it| it.path);
+            self.stage(path, projector.as_deref(), is_linked, &stop, tell)?
+        };
+        let entry = files.first().and_then(|first| catalogue.find_digest(&first.blob.sha256));
+        let name = match name
+            .or_else(|| entry.map(|it| it.name.clone()))
+            .map_or_else(|| ModelName::of_file(&file_name), Ok)
+        {
+            Ok(name) => name,
+            Err(error) => {
+                files.into_iter().for_each(Staged::discard);
+                return Err(error.into());
+            }
+        };
+        let (licence, source) =
+            (entry.map(|it| it.licence.clone()), format!("imported from {file_name}"));
+        self.take_in(Arrival {
+            name,
+            files,
+            has_projector: projector.is_some(),
+            converted_from,
+            licence,
+            source,
+            file_name,
+            now_ms,
+        })
+    }
+
+    /// Installs a model of another program's cache without a copy.
+    pub(super) fn link(
+        &self,
+        cached: &CachedModel,
+        now_ms: u64,
+        stop: &StopFlag,
+        tell: Tell<'_>,
+    ) -> Result<Installed, ModelStoreError> {
+        self.take_in(Arrival {
+            name: cached.name.clone(),
+            files: self.stage(&cached.path, cached.projector.as_deref(), true, stop, tell)?,
+            has_projector: cached.projector.is_some(),
+            converted_from: Vec::new(),
+            licence: None,
+            source: format!("linked from {}", cached.source),
+            file_name: cached.name.to_string(),
+            now_ms,
+        })
+    }
+
+    fn stage(
+        &self,
+        path: &Path,
+        projector: Option<&Path>,
+        is_linked: bool,
+        stop: &StopFlag,
+        tell: Tell<'_>,
+    ) -> Result<Vec<Staged>, ModelStoreError> {
+        let found = fs::metadata(path).map_err(|source| ModelStoreError::io(path, source))?;
         let not_a_file = |reason| ModelStoreError::NotAFile { path: path.to_owned(), reason };
         if !found.is_file() {
-            return Err(not_a_file("is no regular file"));
+            return Err(not_a_file("is no regular file, nor a folder with config.json"));
         }
         if !(1..=BYTES_MAX).contains(&found.len()) {
             return Err(not_a_file("is empty or larger than a model may be"));
         }
-        let no_model =
-            |reason| ModelStoreError::NotAModel { what: path.display().to_string(), reason };
         // Before gigabytes are copied; what was copied is looked at again.
-        inspect(path, self.has_server).map_err(no_model)?;
+        inspect(path, self.server().is_some()).map_err(|reason| ModelStoreError::NotAModel {
+            what: path.display().to_string(),
+            reason,
+        })?;
+        let paths: Vec<PathBuf> =
+            model_files(path).into_iter().chain(projector.map(Path::to_owned)).collect();
+        let total = paths.iter().flat_map(fs::metadata).map(|file| file.len()).sum();
         self.make()?;
-        self.remove_left()?;
         if !is_linked {
-            self.room(found.len())?;
+            self.room(total)?;
         }
-        let place = self.partials().join(format!("import-{}.part", random()?));
-        if is_linked {
-            fs::hard_link(path, &place).map_err(|source| ModelStoreError::io(&place, source))?;
-        }
-        let part = PartialFile::at(self, place)?;
-        let Some(mut part) = part else { return Err(not_a_file("is in use by a process")) };
-        let arrived = self.fill(path, found.len(), is_linked, &mut part, tell).and_then(|()| {
-            let facts = inspect(part.path(), self.has_server).map_err(no_model)?;
-            let sha256 = part.sha256();
-            let entry = catalogue.find_digest(&sha256);
-            let file_name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let name = match (name, entry) {
-                (Some(name), _) => name,
-                (None, Some(entry)) => entry.name.clone(),
-                (None, None) => ModelName::of_file(file_name)?,
-            };
-            let arrival = Arrival {
-                name,
-                sha256,
-                bytes: part.bytes(),
-                facts,
-                licence: entry.map(|entry| entry.licence.clone()),
-                source: format!("imported from {file_name}"),
-                file_name: file_name.to_owned(),
-                now_ms,
-            };
-            self.take_in(part.path(), arrival)
-        });
-        match arrived {
-            Ok(installed) => {
-                part.leave();
-                Ok(installed)
-            }
-            Err(error) => {
-                // This error is the one to tell.
-                let _ = part.discard();
-                Err(error)
+        let mut files: Vec<Staged> = Vec::new();
+        for path in &paths {
+            let done: u64 = files.iter().map(|file| file.blob.bytes).sum();
+            let stage = if is_linked { PullStage::Checking } else { PullStage::Copying };
+            let told = |bytes| tell(PullProgress::of(stage, done + bytes, total));
+            match if is_linked {
+                stage_link(path, stop, &told)
+            } else {
+                self.stage_copy(path, &told)
+            } {
+                Ok(file) => files.push(file),
+                Err(error) => {
+                    files.into_iter().for_each(Staged::discard);
+                    return Err(error);
+                }
             }
         }
+        Ok(files)
     }
 
-    fn fill(
-        &self,
-        path: &Path,
-        total: u64,
-        is_linked: bool,
-        part: &mut PartialFile,
-        tell: Tell<'_>,
-    ) -> Result<(), ModelStoreError> {
-        let told = |bytes| tell(PullProgress::of(PullStage::Copying, bytes, total));
-        if is_linked {
-            return part.take_up(u64::MAX, &StopFlag::default(), &told);
-        }
+    fn stage_copy(&self, path: &Path, told: &dyn Fn(u64)) -> Result<Staged, ModelStoreError> {
         let fail = |source| ModelStoreError::io(path, source);
         let mut source = File::open(path).map_err(fail)?;
-        let mut buffer = vec![0; STRIDE];
-        loop {
-            let read = source.read(&mut buffer).map_err(fail)?;
-            if read == 0 {
-                return part.sync();
+        self.stage_new(|part| {
+            let mut buffer = vec![0; STRIDE];
+            loop {
+                let read = source.read(&mut buffer).map_err(fail)?;
+                if read == 0 {
+                    return part.sync();
+                }
+                part.append(&buffer[..read])?;
+                // A file that grows while it is read must not fill the disk.
+                if part.bytes() > BYTES_MAX {
+                    return Err(ModelStoreError::TooMuch(BYTES_MAX));
+                }
+                told(part.bytes());
             }
-            part.append(&buffer[..read])?;
-            // A file that grows while it is read must not fill the disk.
-            if part.bytes() > BYTES_MAX {
-                return Err(ModelStoreError::TooMuch(BYTES_MAX));
+        })
+    }
+
+    /// A new file whose digest is not known yet. It is removed if `fill` fails.
+    pub(super) fn stage_new(
+        &self,
+        fill: impl FnOnce(&mut PartialFile) -> Result<(), ModelStoreError>,
+    ) -> Result<Staged, ModelStoreError> {
+        self.make()?;
+        self.remove_left()?;
+        let path = self.partials().join(format!("import-{}.part", random_name()?));
+        let mut part = PartialFile::at(self, path.clone())?.ok_or(ModelStoreError::Locked(path))?;
+        match fill(&mut part) {
+            Ok(()) => Ok(Staged::of_part(part)),
+            Err(error) => {
+                Staged::of_part(part).discard();
+                Err(error)
             }
-            told(part.bytes());
         }
     }
 
@@ -135,8 +198,16 @@ impl ModelStore {
     }
 }
 
-fn random() -> Result<String, ModelStoreError> {
-    let mut random = [0; 8];
-    getrandom::fill(&mut random).map_err(bizra_os::private_file::PrivateFileError::Random)?;
-    Ok(bytes::to_hex(&random))
+/// Hashes a file where it is.
+fn stage_link(path: &Path, stop: &StopFlag, told: &dyn Fn(u64)) -> Result<Staged, ModelStoreError> {
+    let hashed = File::open(path).and_then(|mut file| hash(&mut file, stop, told));
+    let (hasher, bytes) = hashed
+        .map_err(|source| ModelStoreError::io(path, source))?
+        .ok_or(ModelStoreError::Cancelled)?;
+    Ok(Staged {
+        blob: Blob { sha256: finish(hasher), bytes },
+        path: path.to_owned(),
+        part: None,
+        is_foreign: true,
+    })
 }

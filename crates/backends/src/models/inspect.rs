@@ -13,10 +13,12 @@ pub struct HeaderFacts {
     pub parameters: u64,
     /// Tokens of context that it was made for.
     pub context: u32,
+    /// The reason why only llama.cpp can run it.
+    pub needs_server: Option<String>,
 }
 
-/// Has the header of the file at `path` read and checked as loading does. With `has_server` llama.cpp runs
-/// what the built-in engine does not.
+/// Has the header of the file at `path` read and checked as loading does. With `has_server`, variants of a
+/// known architecture are left to llama.cpp.
 ///
 /// # Errors
 /// The reason, when no engine could run it.
@@ -28,5 +30,6 @@ pub fn inspect(path: &Path, has_server: bool) -> Result<HeaderFacts, String> {
         quantization: seen.quantization.unwrap_or_else(|| "unknown".to_owned()),
         parameters: seen.parameters.unwrap_or(0),
         context: u32::try_from(seen.context_length).unwrap_or(u32::MAX),
+        needs_server: seen.needs_server,
     })
 }

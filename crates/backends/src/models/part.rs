@@ -255,3 +255,10 @@ pub(super) fn hash(
 pub(super) fn finish(hasher: sha2::Sha256) -> Sha256 {
     Sha256::from(<[u8; 32]>::from(hasher.finalize()))
 }
+
+/// Random hex digits for the name of a temporary file.
+pub(super) fn random_name() -> Result<String, ModelStoreError> {
+    let mut random = [0; 8];
+    getrandom::fill(&mut random).map_err(private_file::PrivateFileError::Random)?;
+    Ok(bizra_proof::bytes::to_hex(&random))
+}

@@ -4,11 +4,12 @@ use std::fs::File;
 use std::path::Path;
 
 use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::index::{ModelRecord, clean};
 use bizra_domain::model_store::listing::{FileCondition, VerifiedModel};
-use bizra_domain::model_store::{ModelName, PullProgress, PullStage, Sha256};
+use bizra_domain::model_store::{Blob, ModelName, PullProgress, PullStage};
 
 use crate::models::part::{StopFlag, finish, hash};
-use crate::models::{ModelStore, ModelStoreError, Tell};
+use crate::models::{ModelStore, ModelStoreError, Tell, repair};
 
 impl ModelStore {
     /// Hashes the file of each installed model, or of the one that is named. Blocks for as long as
@@ -30,26 +31,88 @@ impl ModelStore {
             return Err(self.unknown(name.as_str(), &ModelCatalogue::default()));
         }
         let records = index.records().iter();
-        let records = records.filter(|record| name.is_none_or(|name| record.name == *name));
+        let records = records.filter(|record| name.is_none_or(|name| record.name.is_same(name)));
         let mut verified = Vec::new();
         for record in records {
-            let told = |bytes| {
-                tell(PullProgress::of(PullStage::Verifying, bytes, record.bytes));
-            };
-            let path = self.blob(&record.sha256);
-            let condition = condition(&path, record.bytes, &record.sha256, stop, &told)?;
-            let name = record.name.clone();
-            verified.push(VerifiedModel { name, sha256: record.sha256, condition });
+            let condition = self.check(record, stop, tell)?;
+            let (name, repair) =
+                (record.name.clone(), (condition != FileCondition::Ok).then(|| repair(record)));
+            verified.push(VerifiedModel { name, sha256: record.sha256, condition, repair });
         }
         Ok(verified)
+    }
+
+    /// Confirms that the model at `path`, whose bytes have the BLAKE3 `digest`, is what was installed. Hashes the weights
+    /// with SHA-256 only if that digest is new. Any path outside the store passes.
+    ///
+    /// # Errors
+    /// The fault, with the command that repairs it.
+    pub fn confirm(&self, path: &Path, digest: &str) -> Result<(), String> {
+        let index = self.index().unwrap_or_default();
+        let record = index.records().iter().find(|record| self.path(record) == path);
+        // The digest does not cover the projector.
+        let is_sound = |blob: Blob| {
+            matches!(
+                condition(&self.blob(&blob.sha256), blob, &StopFlag::default(), &|_| {}),
+                Ok(FileCondition::Ok)
+            )
+        };
+        let is_known = |it: &ModelRecord| {
+            it.digest.as_deref() == Some(digest) && it.projector.is_none_or(is_sound)
+        };
+        let Some(record) = record.filter(|it| !is_known(it)) else {
+            return Ok(());
+        };
+        let reason = match self
+            .check(record, &StopFlag::default(), &|_| {})
+            .map_err(|error| error.to_string())?
+        {
+            FileCondition::Ok => {
+                // Only saves the next check.
+                let _ = self.annotate(record, |it| it.digest = Some(digest.to_owned()));
+                return Ok(());
+            }
+            FileCondition::Damaged { reason } => reason,
+            FileCondition::Missing => "a file is missing".to_owned(),
+        };
+        Err(self
+            .describe(&ModelRecord { damage: Some(reason), ..record.clone() })
+            .damage
+            .unwrap_or_default())
+    }
+
+    /// Hashes all files of a model, and notes in the index whether it is damaged.
+    fn check(
+        &self,
+        record: &ModelRecord,
+        stop: &StopFlag,
+        tell: Tell<'_>,
+    ) -> Result<FileCondition, ModelStoreError> {
+        let (mut found, mut done) = (FileCondition::Ok, 0);
+        for blob in record.blobs() {
+            let told = |bytes| {
+                tell(PullProgress::of(PullStage::Verifying, done + bytes, record.total_bytes()))
+            };
+            if found == FileCondition::Ok {
+                found = condition(&self.blob(&blob.sha256), blob, stop, &told)?;
+            }
+            done += blob.bytes;
+        }
+        let damage = match &found {
+            FileCondition::Damaged { reason } => Some(clean(reason)),
+            FileCondition::Ok | FileCondition::Missing => None,
+        };
+        if let Err(error) = self.annotate(record, |it| it.damage.clone_from(&damage)) {
+            tracing::warn!(model = %record.name, %error, "the result of a check was not stored");
+        }
+        Ok(found)
     }
 }
 
 /// Whether the file at `path` is what it is called.
 pub(super) fn condition(
     path: &Path,
-    bytes: u64,
-    sha256: &Sha256,
+    Blob { sha256, bytes }: Blob,
     stop: &StopFlag,
     tell: &dyn Fn(u64),
 ) -> Result<FileCondition, ModelStoreError> {
@@ -70,7 +133,7 @@ pub(super) fn condition(
         Ok(Some((hasher, _))) => {
             let found = finish(hasher);
             let reason = || format!("its SHA-256 is {found}");
-            let is_sound = found == *sha256;
+            let is_sound = found == sha256;
             Ok(if is_sound {
                 FileCondition::Ok
             } else {

@@ -108,7 +108,7 @@ impl OllamaChat {
 pub(super) const fn path(form: Form) -> &'static str {
     match form {
         Form::Chat => "chat",
-        Form::Completion | Form::Decision => "generate",
+        _ => "generate",
     }
 }
 
@@ -138,13 +138,21 @@ pub(super) fn body(model: &str, request: &InferenceRequest) -> Value {
             });
             json!({ "model": model, "messages": messages.collect::<Vec<_>>() })
         }
+        // The model's template has the tokens around the gap, but is used only for a suffix that is not empty.
+        Form::Infill => {
+            let suffix = request.suffix.as_deref().filter(|it| !it.is_empty()).unwrap_or("\n");
+            json!({ "model": model, "prompt": request.prompt, "suffix": suffix })
+        }
         // Raw: the model's template stays out of it.
-        Form::Completion | Form::Decision => {
+        _ => {
             let prompt = request.prompt.as_str();
             json!(GenerationRequest::new(model.to_owned(), prompt).raw(true))
         }
     };
     body["options"] = options(request);
+    if let Some(keep_alive) = request.load.keep_alive {
+        body["keep_alive"] = keep_alive.seconds().into();
+    }
     if let Some(effort) = request.reasoning_effort {
         body[THINK] = match effort {
             "none" => false.into(),

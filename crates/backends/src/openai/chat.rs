@@ -9,6 +9,7 @@ use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
+use bizra_domain::text_stream::TextStream;
 use reqwest::Response;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -46,6 +47,12 @@ pub struct OpenAiChat {
     stop_sequence: Option<String>,
     /// Text that came with a thought, which goes first.
     next: Option<String>,
+    /// Matches [`ExpectedAnswer::stop`], until the text ends.
+    stops: Option<TextStream>,
+    /// Bytes of the text that were passed on.
+    shown: usize,
+    /// Whether one of them was matched.
+    is_stopped: bool,
     asked: ExpectedAnswer,
 }
 
@@ -56,6 +63,8 @@ pub(crate) struct ExpectedAnswer {
     pub(crate) begun: String,
     /// Whether the text is nothing but a call ([`ToolCall::read`]).
     pub(crate) is_call: bool,
+    /// Stop strings that the server was not told of.
+    pub(crate) stop: Vec<String>,
 }
 
 impl OpenAiChat {
@@ -74,6 +83,9 @@ impl OpenAiChat {
             stop_sequence: None,
             next: None,
             called: String::new(),
+            stops: (!asked.stop.is_empty()).then(|| TextStream::new(&asked.stop)),
+            shown: 0,
+            is_stopped: false,
             asked,
         }
     }
@@ -86,6 +98,9 @@ impl OpenAiChat {
     pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
         if let Some(text) = self.next.take() {
             return Ok(AnswerPart::Text(text));
+        }
+        if self.is_stopped {
+            return Ok(self.end_at_stop());
         }
         let mut until = Instant::now() + self.wait();
         loop {
@@ -160,13 +175,44 @@ impl OpenAiChat {
             return Ok((!delta.text.is_empty()).then_some(AnswerPart::CallToken));
         }
         self.logprobs.extend(delta.logprobs);
+        let has_token = !delta.text.is_empty();
         let text = without(&mut self.asked.begun, delta.text);
+        let text = self.before_stop(text);
+        if self.is_stopped && text.is_empty() {
+            return Ok(Some(self.end_at_stop()));
+        }
         let text = (!text.is_empty()).then_some(text);
         if !delta.thought.is_empty() {
             self.next = text;
             return Ok(Some(AnswerPart::Thought(delta.thought)));
         }
-        Ok(text.map(AnswerPart::Text).or(has_call.then_some(AnswerPart::CallToken)))
+        // A token that is held back still takes room in the KV cache.
+        let is_held = has_token && self.stops.is_some();
+        Ok(text.map(AnswerPart::Text).or((has_call || is_held).then_some(AnswerPart::CallToken)))
+    }
+
+    /// The part of `text` that is certain to come before any stop string. A match closes the connection.
+    fn before_stop(&mut self, text: String) -> String {
+        let Some(mut stops) = self.stops.take() else { return text };
+        let mut certain = stops.push(text.as_bytes());
+        match (certain.stopped_by, self.finish) {
+            (Some(stop), _) => {
+                (self.stop_sequence, self.answer, self.is_stopped) = (Some(stop), None, true)
+            }
+            (None, Some(_)) => certain.text.push_str(&stops.finish().text),
+            (None, None) => self.stops = Some(stops),
+        }
+        self.shown += certain.text.len();
+        certain.text
+    }
+
+    fn end_at_stop(&mut self) -> AnswerPart {
+        let mut start = 0;
+        self.logprobs.retain(|token| {
+            start += token.bytes.len();
+            start - token.bytes.len() < self.shown
+        });
+        self.end(FinishReason::Stop)
     }
 
     /// The stream ended without its last event. With the reason why the answer ended it is whole
@@ -238,7 +284,7 @@ pub(super) async fn whole(
     if delta.text.len() + delta.thought.len() + called > TEXT_BYTES_MAX {
         return Err(too_long());
     }
-    let Some(finish_reason) = delta.finish else {
+    let Some(mut finish_reason) = delta.finish else {
         return Err(ServerError::Unreadable("an answer that does not say why it ended".to_owned()));
     };
     let mut calls = calls.take();
@@ -249,8 +295,14 @@ pub(super) async fn whole(
         }
         false => (without(&mut asked.begun, delta.text), delta.logprobs),
     };
+    let mut stops = TextStream::new(&asked.stop);
+    let (before, rest) = (stops.push(text.as_bytes()), stops.finish());
+    if rest.stopped_by.is_some() {
+        finish_reason = FinishReason::Stop;
+    }
+    let text = before.text + &rest.text;
     let end = end(finish_reason, delta.usage.unwrap_or_default(), calls);
-    let end = AnswerEnd { logprobs, stop_sequence: delta.stop_sequence, ..end };
+    let end = AnswerEnd { logprobs, stop_sequence: rest.stopped_by.or(delta.stop_sequence), ..end };
     Ok([AnswerPart::Thought(delta.thought), AnswerPart::Text(text), AnswerPart::End(end)])
 }
 
@@ -258,8 +310,10 @@ pub(super) async fn whole(
 pub(super) const fn path(form: Form) -> &'static str {
     match form {
         Form::Chat => "chat/completions",
-        Form::Completion => "completions",
+        Form::Completion | Form::Infill => "completions",
         Form::Decision => "systemone",
+        Form::Embedding => "embeddings",
+        Form::Rerank => "rerank",
     }
 }
 
@@ -355,7 +409,10 @@ pub(crate) fn body(model: &str, request: &InferenceRequest) -> Map<String, Value
                 set("add_generation_prompt", false.into());
             }
         }
-        Form::Completion | Form::Decision => _ = set("prompt", json!(request.prompt)),
+        _ => _ = set("prompt", json!(request.prompt)),
+    }
+    if let Some(suffix) = &request.suffix {
+        set("suffix", suffix.as_str().into());
     }
     if let Some(temperature) = sampling.temperature {
         set("temperature", temperature.into());
@@ -381,7 +438,7 @@ pub(crate) fn body(model: &str, request: &InferenceRequest) -> Map<String, Value
                 set("logprobs", true.into());
                 set("top_logprobs", top);
             }
-            Form::Completion | Form::Decision => _ = set("logprobs", top),
+            _ => _ = set("logprobs", top),
         }
     }
     if let Some(effort) = request.reasoning_effort {

@@ -131,8 +131,8 @@ struct WireChunk {
     /// llama.cpp's, as the next.
     #[serde(default)]
     prompt_progress: Value,
-    #[serde(default, rename = "__verbose")]
-    verbose: Value,
+    #[serde(default)]
+    timings: Value,
     /// Where servers report errors, as the next two.
     #[serde(default)]
     object: Value,
@@ -267,14 +267,23 @@ pub fn read_answer(json: &[u8]) -> Result<ChunkDelta, ServerError> {
             serde_json::from_value(object).map_err(unreadable)?
         }
     };
-    let usage = wire.usage.is_object().then(|| ChunkUsage::read(&wire.usage));
+    let timed = || {
+        let count =
+            |key: &str| wire.timings[key].as_u64().and_then(|count| usize::try_from(count).ok());
+        let (cached_tokens, completion_tokens) = (count("cache_n"), count("predicted_n"));
+        Some(ChunkUsage {
+            prompt_tokens: Some(count("prompt_n")?.saturating_add(cached_tokens.unwrap_or(0))),
+            cached_tokens,
+            completion_tokens,
+        })
+    };
+    let usage = wire.usage.is_object().then(|| ChunkUsage::read(&wire.usage)).or_else(timed);
     let prompt_tokens = wire.prompt_progress["total"].as_u64();
     let named = |word: &Value| word.as_str().filter(|word| !word.is_empty()).map(str::to_owned);
-    let stop_sequence = named(&wire.verbose["stopping_word"]);
+
     let mut delta = ChunkDelta {
         usage,
         prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
-        stop_sequence,
         ..ChunkDelta::default()
     };
     // One answer was asked for.

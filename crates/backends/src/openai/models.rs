@@ -1,9 +1,10 @@
 //! Which models a server lists, and what it says of them.
 
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::conversation::Form;
 use serde_json::Value;
 
-use crate::upstream::{Description, MODELS_MAX, is_name, reported};
+use crate::upstream::{Description, MODELS_MAX, forms, is_name, reported};
 
 /// Where servers report the tokens of a context: vLLM, llama.cpp (what it runs with, then what the
 /// model was made for), LM Studio, OpenRouter.
@@ -37,6 +38,12 @@ pub fn read(json: &[u8]) -> Result<Vec<Description>, ServerError> {
     Ok(models)
 }
 
+/// Whether the answer to `GET /v1/models` is that of llama.cpp's server.
+pub(super) fn is_llama_cpp(json: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(json)
+        .is_ok_and(|list| list["data"][0]["owned_by"] == "llamacpp")
+}
+
 /// What a server says of one model; `None` if it does not even say its name.
 fn describe(model: &Value) -> Option<Description> {
     let name = model["id"].as_str().filter(|name| is_name(name))?;
@@ -50,12 +57,22 @@ fn describe(model: &Value) -> Option<Description> {
         let kinds = model["architecture"]["output_modalities"].as_array()?;
         Some(kinds.iter().any(|kind| kind == what))
     };
+    // Most servers say nothing of this, and then the name decides for requests that name no model.
+    let lower = name.to_ascii_lowercase();
+    let embeds = model["type"] == "embeddings"
+        || writes("embeddings").unwrap_or_else(|| lower.contains("embed"));
+    let reranks = lower.contains("rerank") || lower.contains("cross-encoder");
     Some(Description {
         name: name.to_owned(),
         parameters: number(&"/meta/n_params"),
         quantization: quantization.map(str::to_owned),
         context_length: context.and_then(|tokens| tokens.try_into().ok()),
-        can_chat: model["type"] != "embeddings" && writes("text").unwrap_or(true),
+        forms: forms(&[
+            (Form::Chat, !embeds && !reranks && writes("text").unwrap_or(true)),
+            (Form::Embedding, embeds && !reranks),
+            (Form::Rerank, reranks),
+            (Form::Decision, writes("decisions").unwrap_or(false)),
+        ]),
         // LM Studio says so. That of others that serve a single model is loaded, but not all do.
         is_loaded: model["state"] == "loaded",
         calls_tools: model["capabilities"]
@@ -63,7 +80,7 @@ fn describe(model: &Value) -> Option<Description> {
             .is_none_or(|known| known.iter().any(|word| word == "tool_use")),
         // LM Studio says so by the type; of others it shows when they refuse.
         reads_images: model["type"] != "llm",
-        decides: writes("decisions").unwrap_or(false),
+
         ..Description::default()
     })
 }
@@ -85,7 +102,7 @@ mod tests {
         let models = read(list).unwrap();
         let model = |name: &str| Description {
             name: name.into(),
-            can_chat: true,
+            forms: vec![Form::Chat, Form::Completion],
             calls_tools: true,
             reads_images: true,
             ..Description::default()
@@ -106,9 +123,9 @@ mod tests {
                     reads_images: false,
                     ..model("lm")
                 },
-                // A name says nothing, whatever it looks like.
-                Description { can_chat: false, ..model("embedder-70b-8k-q4") },
-                Description { can_chat: false, decides: true, ..model("julia-1") },
+                // A name says nothing of size or quantization.
+                Description { forms: vec![Form::Embedding], ..model("embedder-70b-8k-q4") },
+                Description { forms: vec![Form::Decision], ..model("julia-1") },
             ]
         );
     }

@@ -1,15 +1,19 @@
 //! Which model and which tier fit this machine.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use bizra_backends::edge::catalogue::LocalModels;
 use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::models::catalogue;
 use bizra_domain::embedding::Embed;
 use bizra_domain::hardware::{
-    Bound, Fit, Machine, SIZES, fit, is_enough, needed_bytes, needed_bytes_of_file,
+    Bound, Fit, Machine, SIZES, fit, is_enough, needed_bytes, needed_bytes_of_file, weights_bytes,
 };
+use bizra_domain::inference::memory::ModelMemory;
 use bizra_engine::demo::DEMO;
 use bizra_engine::embedding::ModelEmbedder;
+use bizra_engine::files::Stamp;
 use bizra_engine::model::ModelSource;
 use bizra_os::program::find;
 use serde_json::{Value, json};
@@ -21,7 +25,8 @@ pub(super) fn engine(config: &bizra_config::Config) -> DoctorFinding {
     let check = "engine";
     let settings = LlamaServerSettings::from_config(&config.inference.edge, &config.node.data_dir);
     let Some(LlamaServerSettings { program, .. }) = settings else {
-        let text = "built-in; with llama.cpp every GGUF model runs, several times as fast: bizra engine install";
+        let text =
+            "built-in; llama.cpp uses the GPU and runs every GGUF model: bizra engine install";
         return DoctorFinding::ok(check, text);
     };
     let shown = program.display();
@@ -46,26 +51,33 @@ pub(super) fn edge(
     if !findings.is_empty() {
         return findings;
     }
-    let found = LocalModels::new(vec![DEMO], Some(data_dir.to_owned())).look();
+    let server = LlamaServerSettings::from_config(config, data_dir).map(Arc::new);
+    let found = LocalModels::new(vec![DEMO], Some(data_dir.to_owned())).look(server.as_ref());
+    let unusable = found.iter().filter_map(|model| model.peek.as_ref().err());
+    let mut findings: Vec<_> =
+        unusable.map(|reason| DoctorFinding::warn("model", reason.as_str(), None)).collect();
     if let Some(ModelSource::Path(path)) = found.first().map(|model| &model.source) {
-        return vec![file(path, "the folder of models", machine)];
+        findings.push(file(path, "the folder of models", machine));
+        return findings;
     }
     let text = "the built-in demo, which knows nothing";
-    vec![match is_served {
+    findings.push(match is_served {
         true => DoctorFinding::ok("model", format!("{text}; a model server has others")),
         false => {
-            let remedy = "name a GGUF file with --model, pull one with `bizra models pull`, or start \
-                          Ollama";
+            let remedy = "pull the recommended model, or name a GGUF file with --model";
             DoctorFinding::warn("model", text, remedy.to_owned())
         }
-    }]
+    });
+    findings
 }
 
 fn file(path: &Path, key: &str, machine: &Machine) -> DoctorFinding {
     let check = "model";
     let shown = path.display();
     let size = match std::fs::metadata(path) {
-        Ok(metadata) if metadata.is_file() => metadata.len(),
+        Ok(metadata) if metadata.is_file() => {
+            Stamp::of_model(path).map_or(metadata.len(), |it| it.bytes())
+        }
         Ok(_) => {
             let remedy = format!("name a file in {key}");
             return DoctorFinding::fail(check, format!("{shown} is no file"), remedy);
@@ -93,8 +105,7 @@ fn file(path: &Path, key: &str, machine: &Machine) -> DoctorFinding {
 pub(super) async fn embedding(config: &bizra_config::EmbeddingConfig) -> DoctorFinding {
     let check = "embedding";
     let Some(folder) = config.model.clone() else {
-        let text =
-            "built in: alike is what is spelled alike; a folder in embedding.model knows meaning";
+        let text = "pattern memory compares spelling; with a folder in embedding.model it compares meaning";
         return DoctorFinding::ok(check, text);
     };
     let remedy = "put a model there, or leave embedding.model empty".to_owned();
@@ -138,8 +149,34 @@ pub(super) fn size(machine: &Machine) -> DoctorFinding {
     }
 }
 
+/// The model of the catalogue for this machine: the largest that fits the GPU, or that the CPU runs at reading speed.
+pub(super) fn recommendation(
+    config: &bizra_config::Config,
+    machine: &Machine,
+    memory: ModelMemory,
+) -> Option<DoctorFinding> {
+    let known = machine.gpus.iter().flatten().filter_map(|gpu| gpu.memory).sum();
+    let on_gpu = memory.gpu_bytes.max(known) / 4 * 3;
+    let on_cpu = fit(machine).and_then(|it| it.weights).map_or(0, weights_bytes);
+    let catalogue = catalogue(config.inference.models.catalogue.as_deref()).ok()?;
+    let entry = catalogue.recommend(on_gpu.max(on_cpu.min(memory.ram_bytes)))?;
+    let has_unknown_gpu = on_gpu == 0 && machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
+    let more = if has_unknown_gpu {
+        "; after bizra engine install the GPU's memory counts too"
+    } else {
+        ""
+    };
+    let text = format!(
+        "bizra models pull {} (about {}{}){more}",
+        entry.name,
+        bytes(entry.bytes()),
+        if entry.tried { "" } else { ", not tried by this project" }
+    );
+    Some(DoctorFinding::ok("recommended", text))
+}
+
 /// Which tier is the better one here.
-pub(super) fn tier(machine: &Machine, is_served: bool) -> DoctorFinding {
+pub(super) fn tier(machine: &Machine, is_served: bool, gpu_bytes: u64) -> DoctorFinding {
     let check = "advice";
     let has_gpu = machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
     match (is_served, has_gpu) {
@@ -147,8 +184,9 @@ pub(super) fn tier(machine: &Machine, is_served: bool) -> DoctorFinding {
         (true, false) => {
             DoctorFinding::ok(check, "local for what takes long, edge for short answers")
         }
+        (false, _) if gpu_bytes > 0 => DoctorFinding::ok(check, "edge, on the GPU"),
         (false, true) => {
-            let remedy = "the built-in engine uses no graphics processor; llama.cpp and Ollama do";
+            let remedy = "the built-in engine uses no GPU; run bizra engine install";
             DoctorFinding::warn(check, "edge, on the processors alone", remedy.to_owned())
         }
         (false, false) => DoctorFinding::ok(check, "edge, as nothing else serves"),
@@ -183,12 +221,14 @@ mod tests {
         assert_eq!((finding.state, finding.text.as_str()), (Severity::Ok, text));
         assert!(size(&machine(0)).text.contains("only the built-in demo fits"));
         assert_eq!(size(&Machine::default()).state, Severity::Warn);
-        assert!(tier(&machine(16), false).text.starts_with("edge"));
-        assert!(tier(&machine(16), true).text.starts_with("local"));
+        assert!(tier(&machine(16), false, 0).text.starts_with("edge"));
+        assert!(tier(&machine(16), true, 0).text.starts_with("local"));
         let idle =
             Machine { gpus: Some(vec![Gpu { name: "AMD".into(), memory: None }]), ..machine(16) };
-        assert!(tier(&idle, false).remedy.is_some_and(|remedy| remedy.contains("Ollama")));
-        assert_eq!(tier(&idle, true).state, Severity::Ok);
+        assert!(
+            tier(&idle, false, 0).remedy.is_some_and(|remedy| remedy.contains("engine install"))
+        );
+        assert_eq!(tier(&idle, true, 0).state, Severity::Ok);
         assert_eq!(advice(&machine(16), false)["edge"]["bound_by"], "processors");
         assert_eq!(advice(&Machine::default(), true)["edge"], Value::Null);
     }

@@ -60,6 +60,7 @@ impl Known {
             quantization: Some("Q4_1".to_owned()),
             context_length: Some(8192),
             is_loaded: true,
+            forms: vec!["chat".to_owned()],
             calls_tools: false,
         };
         let answer = |members: Option<Vec<Member>>| {

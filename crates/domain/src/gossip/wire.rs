@@ -9,15 +9,22 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::gossip::roster::{Member, MemberCard};
+use crate::inference::conversation::Form;
 use crate::inference::request::RawRequest;
+use crate::inference::task::Vector;
 use crate::inference::{ABILITIES, BackendError, InferenceError, ModelInfo, WaitStage};
 use crate::ledger::UsageReceipt;
+use crate::model_store::Sha256;
+use crate::model_store::index::ModelRecord;
 
 /// Name of the protocol by which nodes join and keep each other up to date: one question, one answer.
 pub const MEMBERSHIP: &str = "/bizra/membership/1";
 
 /// Name of the protocol by which a node answers prompts of another one: a request, then its answer in pieces.
 pub const WORK: &str = "/bizra/work/1";
+
+/// Name of the protocol by which a node copies a model from another one: a [`CopyRequest`], then [`CopyPiece`]s.
+pub const COPY: &str = "/bizra/copy/1";
 
 /// Before an invitation, so that it is known for one and has a version.
 const INVITATION_PREFIX: &str = "bizra1_";
@@ -143,13 +150,22 @@ pub struct SharedModel {
     pub is_loaded: bool,
     /// Whether it can call tools.
     pub calls_tools: bool,
+    /// Names of the forms of request that it serves. As text, so that a form added later does not spoil the list.
+    #[serde(default = "text_forms")]
+    pub forms: Vec<String>,
+}
+
+/// The forms that nodes serve which do not list them.
+fn text_forms() -> Vec<String> {
+    [Form::Chat, Form::Completion].map(|form| form.as_str().to_owned()).into()
 }
 
 impl From<ModelInfo> for SharedModel {
     fn from(model: ModelInfo) -> Self {
         let ModelInfo { name, parameters, quantization, context_length, is_loaded, .. } = model;
         let calls_tools = model.calls_tools;
-        Self { name, parameters, quantization, context_length, is_loaded, calls_tools }
+        let forms = model.forms.iter().map(|form| form.as_str().to_owned()).collect();
+        Self { name, parameters, quantization, context_length, is_loaded, calls_tools, forms }
     }
 }
 
@@ -173,10 +189,39 @@ pub struct WorkRequest {
 pub enum WorkPiece {
     /// The next piece of text. Empty as a sign of progress while the model reads, reasons or writes a tool call.
     Text(String),
+    /// The next results of a task, which the proof names by their digest.
+    Vectors(Vec<Vector>),
     /// The end: the proof, which has the whole answer in it.
     Envelope(Value),
     /// There will be no answer.
     Failed(WorkFailure),
+}
+
+/// A request for a model of another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyRequest {
+    /// The record of the installed model with this name.
+    Record(String),
+    /// A file of an installed model.
+    File {
+        /// Its digest.
+        sha256: Sha256,
+        /// The first byte that is wanted.
+        offset: u64,
+    },
+}
+
+/// A piece of the response to a [`CopyRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CopyPiece {
+    /// The record.
+    Record(Box<ModelRecord>),
+    /// The next bytes in standard base64; empty at the end.
+    Data(String),
+    /// The reason for a refusal.
+    Refused(String),
 }
 
 /// Why a node does not answer another one's prompt.

@@ -65,6 +65,16 @@ impl Admission {
         Self { rules, running: 0, waiting: 0, turns, service_s: None, tickets: 0 }
     }
 
+    /// Requests that may run at once.
+    pub fn parallel(&self) -> usize {
+        self.rules.parallel
+    }
+
+    /// Changes [`Self::parallel`]. Takes effect once nobody waits.
+    pub fn set_parallel(&mut self, parallel: usize) {
+        self.rules.parallel = parallel;
+    }
+
     /// A request of `client`, whose deadline is `remaining` from now, comes to the door.
     pub fn enter(&mut self, client: ClientAddr, remaining: Duration) -> AdmissionOutcome {
         if self.running < self.rules.parallel && self.waiting == 0 {

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::inference::FinishReason;
 use crate::inference::logprobs::TokenLogprobs;
+use crate::inference::task::Vector;
 use crate::inference::tools::ToolCall;
 
 /// Failure of a model server or an engine.
@@ -94,6 +95,8 @@ pub struct AnswerEnd {
     pub logprobs: Vec<TokenLogprobs>,
     /// The stop string that ended it, if one did and that is reported.
     pub stop_sequence: Option<String>,
+    /// Results of a task, one per input; empty for text.
+    pub vectors: Vec<Vector>,
 }
 
 impl AnswerEnd {
@@ -107,7 +110,14 @@ impl AnswerEnd {
             calls: Vec::new(),
             logprobs: Vec::new(),
             stop_sequence: None,
+            vectors: Vec::new(),
         }
+    }
+
+    /// The end of a task. [`FinishReason::Length`] reports that an input was truncated.
+    pub fn of_task(vectors: Vec<Vector>, prompt_tokens: Option<usize>, is_truncated: bool) -> Self {
+        let reason = if is_truncated { FinishReason::Length } else { FinishReason::Stop };
+        Self { vectors, prompt_tokens, completion_tokens: Some(0), ..Self::new(reason) }
     }
 
     /// The same with the calls that the model made. Of an answer that was cut off the last one may have no

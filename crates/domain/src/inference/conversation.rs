@@ -27,6 +27,12 @@ pub enum Form {
     /// As typed questions: the prompt is a JSON object with `state` and `questions`, and the answer one with the
     /// probabilities, in the form of `/v1/systemone`. It takes a decision model.
     Decision,
+    /// Fill-in-the-middle: the answer is the text between the prompt and the request's suffix.
+    Infill,
+    /// One vector per input of a [`Task`](crate::inference::task::Task).
+    Embedding,
+    /// One relevance score per input of a [`Task`](crate::inference::task::Task).
+    Rerank,
 }
 
 impl Form {
@@ -36,7 +42,15 @@ impl Form {
             Self::Chat => "chat",
             Self::Completion => "completion",
             Self::Decision => "decision",
+            Self::Infill => "infill",
+            Self::Embedding => "embedding",
+            Self::Rerank => "rerank",
         }
+    }
+
+    /// Whether the prompt is a [`Task`](crate::inference::task::Task), whose result is vectors and not text.
+    pub const fn is_task(self) -> bool {
+        matches!(self, Self::Embedding | Self::Rerank)
     }
 }
 
@@ -250,7 +264,8 @@ impl InferenceRequest {
     /// Whether a partial answer can be continued from its text. A grammar would start over, and log probabilities
     /// arrive only at the end.
     pub fn is_continuable(&self) -> bool {
-        self.format.is_none() && self.logprobs.is_none() && self.form != Form::Decision
+        let is_text = self.form != Form::Decision && !self.form.is_task();
+        self.format.is_none() && self.logprobs.is_none() && is_text
     }
 
     /// The request whose answer continues `text`, the beginning of the answer to this one. `None` if there is text and

@@ -31,8 +31,17 @@ impl fmt::Display for WaitStage {
 }
 
 /// The fields of a request that ask for what not every backend can do.
-pub const ABILITIES: [&str; 8] =
-    ["images", "tools", "tool_choice", "logprobs", "echo", "logit_bias", "grammar", "questions"];
+pub const ABILITIES: [&str; 9] = [
+    "images",
+    "tools",
+    "tool_choice",
+    "logprobs",
+    "echo",
+    "logit_bias",
+    "grammar",
+    "questions",
+    "suffix",
+];
 
 /// Why a backend gave no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

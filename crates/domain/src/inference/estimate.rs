@@ -2,6 +2,7 @@
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::{Message, Role};
+use crate::inference::task::Task;
 use crate::inference::tools::ToolCall;
 
 /// Tokens that a chat template puts around each message, and once more where the answer begins.
@@ -18,6 +19,9 @@ const TOOL_TOKENS: usize = 15;
 
 /// Tokens of the prompt and of all that goes before it.
 pub fn prompt_tokens(request: &InferenceRequest) -> usize {
+    if let Some(task) = Task::of(request) {
+        return task_tokens(&task, usize::MAX);
+    }
     let calls = request.messages().flat_map(|message| message.calls);
     let calls: usize =
         calls.map(|call| text_tokens(&call.name) + text_tokens(&call.arguments)).sum();
@@ -27,7 +31,18 @@ pub fn prompt_tokens(request: &InferenceRequest) -> usize {
     let text = |message: Message<'_>| text_tokens(message.text) + MESSAGE_TOKENS;
     let has_system = request.messages().any(|message| message.role == Role::System);
     let system = if has_system { 0 } else { SYSTEM_TOKENS };
-    request.messages().map(text).sum::<usize>() + MESSAGE_TOKENS + system + calls + tools
+    request.messages().map(text).sum::<usize>()
+        + MESSAGE_TOKENS
+        + system
+        + calls
+        + tools
+        + request.suffix.as_deref().map_or(0, text_tokens)
+}
+
+/// Tokens that a model with a context of `context` tokens reads of a task. The query is read again with each input.
+pub fn task_tokens(task: &Task, context: usize) -> usize {
+    let each = MESSAGE_TOKENS + task.query.as_deref().map_or(0, text_tokens);
+    task.inputs.iter().map(|input| context.min(each + text_tokens(input))).sum()
 }
 
 /// Tokens of an answer that came in so many pieces. Most servers send one token in a piece; one that
@@ -75,12 +90,23 @@ pub fn prompt_tokens_max(request: &InferenceRequest) -> usize {
     let calls =
         request.messages().flat_map(|message| message.calls).map(|call| call.arguments.len());
     let tools = request.tools.iter().map(|tools| tools.text().len());
-    2 * prompt_tokens(request) + texts.chain(calls).chain(tools).sum::<usize>()
+    2 * prompt_tokens(request)
+        + texts
+            .chain(calls)
+            .chain(tools)
+            .chain(request.suffix.as_ref().map(String::len))
+            .sum::<usize>()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_task_counts_only_what_fits_the_context() {
+        let task = Task { query: None, inputs: vec!["word ".repeat(500); 3], truncate: true };
+        assert_eq!(task_tokens(&task, 256), 3 * 256);
+    }
 
     #[test]
     fn a_guess_is_near_the_truth() {

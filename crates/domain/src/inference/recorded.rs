@@ -11,7 +11,9 @@ use crate::inference::fit::ClaimedAnswer;
 use crate::inference::logprobs::LogprobsUse;
 use crate::inference::request::EFFORTS;
 use crate::inference::route::Complexity;
-use crate::inference::{FinishReason, InferenceRequest, Sampling, TEMPERATURE_DEFAULT};
+use crate::inference::{
+    FinishReason, InferenceRequest, LoadOptions, Sampling, TEMPERATURE_DEFAULT,
+};
 
 /// What a proof records of an answer.
 #[derive(Clone, Debug, PartialEq)]
@@ -106,8 +108,15 @@ impl RecordedAnswer {
                 return Err(RecordedError::Given(what));
             }
         }
-        if payload["form"] == Form::Decision.as_str() {
-            return Err(RecordedError::Given("typed questions"));
+        for (form, what) in [
+            (Form::Decision, "typed questions"),
+            (Form::Infill, "a suffix"),
+            (Form::Embedding, "texts to embed"),
+            (Form::Rerank, "documents to rank"),
+        ] {
+            if payload["form"] == form.as_str() {
+                return Err(RecordedError::Given(what));
+            }
         }
         let asked = &payload["parameters"];
         // What time has ended is computed as far as it came.
@@ -208,6 +217,8 @@ impl RecordedAnswer {
             tier: None,
             model: None,
             is_from_peer: false,
+            suffix: None,
+            load: LoadOptions::default(),
             cache_salt: None,
             is_streamed: false,
             backend: None,

@@ -10,8 +10,9 @@ use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsUse, TOP_LOGPROBS_MAX};
 use crate::inference::route::Complexity;
 use crate::inference::schema::{SCHEMA_PARTS_MAX, is_too_large};
+use crate::inference::task::{INPUTS_MAX, QUERY_BYTES_MAX, Task};
 use crate::inference::tools::{AnswerFormat, Tool, ToolChoice, ToolUse};
-use crate::inference::{InferenceRequest, Sampling, Tier, UnknownTier};
+use crate::inference::{InferenceRequest, LoadOptions, Sampling, Tier, UnknownTier};
 
 /// Turns of a history: more than an agent's longest session; each costs a template a few hundred steps
 /// of its fuel.
@@ -70,7 +71,13 @@ impl Default for RequestLimits {
 pub struct RawRequest {
     /// What to answer.
     pub prompt: String,
-    /// Who says it.
+    /// The text after the gap of [`Form::Infill`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub suffix: Option<String>,
+    /// Wishes for how the model is run.
+    #[serde(skip)]
+    pub load: LoadOptions,
+    /// Who says the prompt.
     pub prompt_role: Role,
     /// The call whose result it is.
     pub call_id: Option<String>,
@@ -141,6 +148,11 @@ pub enum RequestError {
         /// The limit.
         chars_max: usize,
     },
+    /// The prompt of an embedding or rerank request is no [`Task`].
+    #[error(
+        "a task has 1 to {INPUTS_MAX} inputs, and its query, once for each, at most {QUERY_BYTES_MAX} bytes"
+    )]
+    Task,
     /// A conversation in which nobody says anything.
     #[error("there are no messages")]
     NoMessages,
@@ -226,7 +238,7 @@ impl RequestError {
     /// The field at fault.
     pub fn field(&self) -> &'static str {
         match self {
-            Self::PromptEmpty | Self::PromptTooLong { .. } => "prompt",
+            Self::PromptEmpty | Self::PromptTooLong { .. } | Self::Task => "prompt",
             Self::HistoryTurns(_) | Self::NoMessages | Self::OpenCalls => "history",
             Self::NoConversation(field) => field,
             Self::ToolCount(_)
@@ -254,7 +266,8 @@ impl RequestError {
             Self::PromptTooLong { .. } => "PROMPT_TOO_LONG",
             Self::Tier(_) => "UNKNOWN_TIER",
             Self::HistoryTurns(_) => "HISTORY_TOO_LONG",
-            Self::NoMessages
+            Self::Task
+            | Self::NoMessages
             | Self::OpenCalls
             | Self::NoConversation(_)
             | Self::ToolParameters(_)
@@ -303,19 +316,30 @@ impl RawRequest {
     /// # Errors
     /// The first field that cannot be served, in the order of the struct.
     pub fn validate(self, limits: &RequestLimits) -> Result<InferenceRequest, RequestError> {
-        let mut before = self.history.iter().map(ChatTurn::text).chain(self.system.as_deref());
+        if self.form.is_task() && Task::parse(self.form, &self.prompt).is_none() {
+            return Err(RequestError::Task);
+        }
+        let suffix = (self.form == Form::Infill).then(|| self.suffix.unwrap_or_default());
+        let mut before = self
+            .history
+            .iter()
+            .map(ChatTurn::text)
+            .chain(self.system.as_deref())
+            .chain(suffix.as_deref());
         // With something to go by, a model can answer somebody who says nothing.
         let says_nothing = self.prompt.trim().is_empty() && self.images.is_empty();
         if says_nothing && before.all(|text| text.trim().is_empty()) {
             return Err(RequestError::PromptEmpty);
         }
         let tools = tools(self.tools, self.tool_choice, self.parallel_tool_calls)?;
-        let others = [Some(&self.prompt), self.system.as_ref()].into_iter().flatten();
+        let others =
+            [Some(&self.prompt), self.system.as_ref(), suffix.as_ref()].into_iter().flatten();
         let others: usize = others.map(|text| text.chars().count()).sum();
         let history: usize = self.history.iter().map(ChatTurn::chars).sum();
         let told = tools.as_ref().map_or(0, |tools| tools.text().chars().count());
         let (chars, chars_max) = (others + history + told, limits.prompt_chars_max);
-        if chars > chars_max {
+        // The inputs of a task are read one by one; the size of the body limits their sum.
+        if chars > chars_max && !self.form.is_task() {
             return Err(RequestError::PromptTooLong { chars, chars_max });
         }
         if self.history.len() > HISTORY_TURNS_MAX {
@@ -370,6 +394,8 @@ impl RawRequest {
             stop: stop(self.stop)?,
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(model).transpose()?,
+            suffix,
+            load: self.load,
             is_from_peer: false,
             cache_salt: None,
             is_streamed: false,
@@ -384,18 +410,22 @@ impl RawRequest {
 }
 
 impl InferenceRequest {
-    /// The smallest request that a working backend answers, for health checks.
+    /// The smallest request that a working model for this `form` answers, for health checks.
     ///
     /// # Errors
     /// If `model` is no valid name.
-    pub fn canary(model: Option<String>) -> Result<Self, RequestError> {
-        let raw = RawRequest {
-            prompt: "Hi".to_owned(),
-            max_tokens: Some(1),
-            model,
-            ..RawRequest::default()
+    pub fn canary(model: Option<String>, form: Form) -> Result<Self, RequestError> {
+        let prompt = "Hi".to_owned();
+        let raw = match form.is_task() {
+            true => Task {
+                query: (form == Form::Rerank).then(|| prompt.clone()),
+                inputs: vec![prompt],
+                truncate: true,
+            }
+            .to_request(),
+            false => RawRequest { prompt, max_tokens: Some(1), ..RawRequest::default() },
         };
-        raw.validate(&RequestLimits::default())
+        RawRequest { model, ..raw }.validate(&RequestLimits::default())
     }
 }
 
@@ -407,6 +437,8 @@ impl From<&InferenceRequest> for RawRequest {
         let must_call = tools.is_some_and(|tools| tools.must_call);
         Self {
             prompt: request.prompt.clone(),
+            suffix: request.suffix.clone(),
+            load: LoadOptions::default(),
             prompt_role: request.prompt_role,
             call_id: request.call_id.clone(),
             images: request.images.clone(),

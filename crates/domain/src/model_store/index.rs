@@ -1,11 +1,12 @@
 //! The index of a store: which names there are, and which file each points to.
 
+use bizra_proof::digest::domain_separated_digest;
 use serde::{Deserialize, Serialize};
 
-use crate::model_store::{BYTES_MAX, ModelName, Sha256};
+use crate::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
 
-/// Bytes of an index: some 600 for each of the most entries.
-pub const INDEX_BYTES_MAX: usize = 1 << 20;
+/// Bytes of an index: room for the most entries with a hundred shards each.
+pub const INDEX_BYTES_MAX: usize = 4 << 20;
 /// The most names. Each is a file of at least hundreds of megabytes.
 pub const NAMES_MAX: usize = 256;
 /// Characters of a text in the index that came from outside.
@@ -40,9 +41,9 @@ pub enum IndexError {
 pub struct ModelRecord {
     /// What it is called.
     pub name: ModelName,
-    /// Its file.
+    /// Digest of the file, or of the first shard.
     pub sha256: Sha256,
-    /// Its size.
+    /// Size of that file.
     pub bytes: u64,
     /// As its header says: `llama` or `qwen2`.
     pub architecture: String,
@@ -54,13 +55,74 @@ pub struct ModelRecord {
     pub context: u32,
     /// From the catalogue; `None` for what was imported.
     pub licence: Option<String>,
-    /// Where it came from.
+    /// Origin: `OWNER/REPO@REVISION/PATH` for the hub.
     pub source: String,
     /// What the file was called there; `None` in an index of an earlier version.
     #[serde(default)]
     pub file_name: Option<String>,
-    /// When, in milliseconds since the Unix epoch.
+    /// When the name was added, in milliseconds since the Unix epoch. An update keeps it.
     pub added_ms: u64,
+    /// Shards after the first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shards: Vec<Blob>,
+    /// The vision projector.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub projector: Option<Blob>,
+    /// The safetensors files that it was converted from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub converted_from: Vec<Blob>,
+    /// The digest that proofs name (`blake3:` and hex), once the files were seen to match their SHA-256.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<String>,
+    /// The fault that a check of the files found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
+}
+
+impl ModelRecord {
+    /// All files: the shards in order, then the projector.
+    pub fn blobs(&self) -> impl Iterator<Item = Blob> {
+        let first = Blob { sha256: self.sha256, bytes: self.bytes };
+        [first].into_iter().chain(self.shards.iter().copied()).chain(self.projector)
+    }
+
+    /// Size of all files.
+    pub fn total_bytes(&self) -> u64 {
+        self.blobs().map(|blob| blob.bytes).sum()
+    }
+
+    /// Hex digest that identifies this set of files.
+    pub fn content_id(&self) -> String {
+        let digests: String = self.blobs().map(|blob| blob.sha256.to_hex()).collect();
+        domain_separated_digest(format!("{}:{digests}", self.shards.len()).as_bytes()).to_hex()
+    }
+
+    /// The repository that it was pulled from, as `OWNER/REPO`.
+    pub fn repository(&self) -> Option<&str> {
+        self.source
+            .split_once('@')
+            .map(|(it, _)| it)
+            .filter(|it| it.contains('/') && !it.contains(' '))
+    }
+
+    /// Whether the owner imported it, so that no pull can bring it back.
+    pub fn is_imported(&self) -> bool {
+        self.source.starts_with("imported")
+    }
+
+    /// Whether every value is in range, and every text fit for a terminal.
+    pub fn is_valid(&self) -> bool {
+        let texts = [&self.architecture, &self.quantization, &self.source];
+        let mut texts = texts.into_iter().chain(
+            [&self.licence, &self.file_name, &self.digest, &self.damage].into_iter().flatten(),
+        );
+        self.shards.len() < SHARDS_MAX
+            && self.converted_from.len() <= SHARDS_MAX
+            && self.blobs().all(|blob| blob.bytes <= BYTES_MAX)
+            && texts.all(|text| {
+                text.chars().count() <= TEXT_CHARS_MAX && !text.chars().any(char::is_control)
+            })
+    }
 }
 
 /// Every installed model, by name.
@@ -104,7 +166,7 @@ impl ModelIndex {
         if records.windows(2).any(|pair| pair[0].name == pair[1].name) {
             return Err(damaged("a name is there twice".into()));
         }
-        if records.iter().any(|record| record.bytes > BYTES_MAX || !is_clean(record)) {
+        if records.iter().any(|record| !record.is_valid()) {
             return Err(damaged("a value is out of range".into()));
         }
         Ok(Self { records })
@@ -124,45 +186,41 @@ impl ModelIndex {
 
     /// The record of this name.
     pub fn find(&self, name: &ModelName) -> Option<&ModelRecord> {
-        self.records.iter().find(|record| record.name == *name)
+        self.records.iter().find(|record| record.name.is_same(name))
     }
 
     /// Whether a name points to this file.
     pub fn holds(&self, sha256: &Sha256) -> bool {
-        self.records.iter().any(|record| record.sha256 == *sha256)
+        self.records.iter().flat_map(ModelRecord::blobs).any(|blob| blob.sha256 == *sha256)
     }
 
-    /// Takes a record in, in the place of one that points to the same file.
+    /// Adds a record, in the place of one with the same name and content.
     ///
     /// # Errors
-    /// When the name points to another file, or there are too many.
+    /// When the name points to other content, or there are too many.
     pub fn put(&mut self, record: ModelRecord) -> Result<(), IndexError> {
-        match self.records.binary_search_by(|known| known.name.cmp(&record.name)) {
-            Ok(at) if self.records[at].sha256 == record.sha256 => self.records[at] = record,
-            Ok(at) => {
-                let sha256 = self.records[at].sha256;
-                return Err(IndexError::Taken { name: record.name, sha256 });
-            }
-            Err(_) if self.records.len() >= NAMES_MAX => return Err(IndexError::Full),
-            Err(at) => self.records.insert(at, record),
+        if let Some(known) =
+            self.find(&record.name).filter(|it| it.content_id() != record.content_id())
+        {
+            return Err(IndexError::Taken { name: record.name, sha256: known.sha256 });
         }
+        if self.remove(&record.name).is_none() && self.records.len() >= NAMES_MAX {
+            return Err(IndexError::Full);
+        }
+        self.records.insert(self.records.partition_point(|known| known.name < record.name), record);
         Ok(())
+    }
+
+    /// Changes every record with the content of `like`.
+    pub fn update(&mut self, like: &ModelRecord, change: impl Fn(&mut ModelRecord)) {
+        self.records.iter_mut().filter(|it| it.content_id() == like.content_id()).for_each(change);
     }
 
     /// Takes a name out.
     pub fn remove(&mut self, name: &ModelName) -> Option<ModelRecord> {
-        let at = self.records.iter().position(|record| record.name == *name)?;
+        let at = self.records.iter().position(|record| record.name.is_same(name))?;
         Some(self.records.remove(at))
     }
-}
-
-fn is_clean(record: &ModelRecord) -> bool {
-    let texts = [&record.architecture, &record.quantization, &record.source];
-    texts
-        .into_iter()
-        .chain(&record.licence)
-        .chain(&record.file_name)
-        .all(|text| text.chars().count() <= TEXT_CHARS_MAX && !text.chars().any(char::is_control))
 }
 
 /// A text from outside, fit for the index: short and on one line.
@@ -187,6 +245,11 @@ mod tests {
             source: "import of a file".into(),
             file_name: None,
             added_ms: 1,
+            shards: Vec::new(),
+            projector: None,
+            converted_from: Vec::new(),
+            digest: None,
+            damage: None,
         }
     }
 

@@ -15,12 +15,20 @@ pub struct ListedModel {
     /// How far it is.
     #[serde(rename = "state")]
     pub presence: Presence,
-    /// Its size.
+    /// Size of all files; approximate before a pull from the hub.
     pub bytes: u64,
     /// Bytes of it that are here.
     pub bytes_here: u64,
-    /// What it hashes to.
-    pub sha256: Sha256,
+    /// Digest of the file or the first shard; unknown before a pull from the hub.
+    #[schema(required)]
+    pub sha256: Option<Sha256>,
+    /// Digests of the safetensors files that it was converted from.
+    pub converted_from: Vec<Sha256>,
+    /// Of a catalogue entry: `tools`, `vision`, `embedding`, `rerank` or `infill`.
+    pub capabilities: Vec<String>,
+    /// Of a catalogue entry: whether this project has run it.
+    #[schema(required)]
+    pub tried: Option<bool>,
     /// The number format of its weights.
     pub quantization: String,
     /// Number of its weights, if it was looked into.
@@ -82,6 +90,8 @@ pub struct VerifiedModel {
     /// How it was found.
     #[serde(flatten)]
     pub condition: FileCondition,
+    /// The command that repairs it; `null` if it is sound.
+    pub repair: Option<String>,
 }
 
 /// What the removal of a model came to.

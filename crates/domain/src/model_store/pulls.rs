@@ -111,7 +111,7 @@ impl Pulls {
         now_ms: u64,
     ) -> Result<Begun, ModelsError> {
         let mut open = self.list.iter().filter(|pull| pull.info.state.is_open());
-        if let Some(same) = open.clone().find(|pull| pull.info.name == *name) {
+        if let Some(same) = open.clone().find(|pull| pull.info.name.is_same(name)) {
             return Ok(Begun::Same(same.info.clone()));
         }
         if open.by_ref().count() >= OPEN_MAX {

@@ -80,7 +80,7 @@ pub enum TransferError {
     )]
     TokenRefused(u16),
     /// There is no such file.
-    #[error("the server does not have the file (HTTP {0}); the catalogue's entry may be outdated")]
+    #[error("the server does not have the file (HTTP {0})")]
     Absent(u16),
     /// Another refusal.
     #[error("the server refuses (HTTP {0})")]
@@ -89,11 +89,11 @@ pub enum TransferError {
     #[error("the server asks to come back in {} s", .0.as_secs())]
     TooLong(Duration),
     /// The file has another size.
-    #[error("the server offers {found} bytes where the catalogue has {expected}")]
+    #[error("the server offers {found} bytes where {expected} were announced")]
     Size {
         /// Bytes offered.
         found: u64,
-        /// Bytes in the catalogue.
+        /// Bytes announced.
         expected: u64,
     },
     /// A part that was not asked for.

@@ -1,39 +1,90 @@
-//! The network of BERT (Devlin and others, 2019): a stack of layers, each of which lets every piece look
-//! at every other one and then works on each alone.
+//! The BERT encoder (Devlin et al., 2019), with the heads of sentence-transformers.
 
-use candle_core::{DType, Device, Module, Result, Tensor};
-use candle_nn::ops::softmax_last_dim;
+use std::collections::HashMap;
+
+use candle_core::{CpuStorage, DType, Device, InplaceOp1, Layout, Module, Result, Tensor};
 use candle_nn::{Embedding, LayerNorm, Linear, VarBuilder, embedding, layer_norm, linear};
+use tokenizers::Encoding;
 
-/// The numbers that shape a network.
+/// Modules by their names in transformers and in GGUF; those of a layer come after its number.
+const NAMES: [(&str, &str); 14] = [
+    ("embeddings.word_embeddings", "token_embd"),
+    ("embeddings.position_embeddings", "position_embd"),
+    ("embeddings.token_type_embeddings", "token_types"),
+    ("embeddings.LayerNorm", "token_embd_norm"),
+    ("pooler.dense", "cls"),
+    ("classifier", "cls.output"),
+    ("attention.self.query", "attn_q"),
+    ("attention.self.key", "attn_k"),
+    ("attention.self.value", "attn_v"),
+    ("attention.output.dense", "attn_output"),
+    ("attention.output.LayerNorm", "attn_output_norm"),
+    ("intermediate.dense", "ffn_up"),
+    ("output.dense", "ffn_down"),
+    ("output.LayerNorm", "layer_output_norm"),
+];
+
+/// The GGUF name of a tensor of transformers; `None` for one that inference does not read.
+pub(crate) fn gguf_name(name: &str) -> Option<String> {
+    let (module, kind) = name.strip_prefix("bert.").unwrap_or(name).rsplit_once('.')?;
+    let (prefix, module) = match module.strip_prefix("encoder.layer.") {
+        Some(rest) => {
+            rest.split_once('.').map(|(layer, module)| (format!("blk.{layer}."), module))?
+        }
+        None => (String::new(), module),
+    };
+    let kind = match kind {
+        "weight" | "gamma" => "weight",
+        "bias" | "beta" => "bias",
+        _ => return None,
+    };
+    NAMES
+        .iter()
+        .find(|(theirs, _)| *theirs == module)
+        .map(|(_, ours)| format!("{prefix}{ours}.{kind}"))
+}
+
+/// Reduction of the token states of one input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pooling {
+    Mean,
+    /// The state of the first token.
+    Cls,
+    /// One logit, by the pooler and the classifier of `BertForSequenceClassification`.
+    Rank,
+}
+
+/// Hyperparameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct BertShape {
-    /// Components of a piece's vector.
+    /// Hidden size.
     pub(super) width: usize,
-    /// Components of the vector inside a feed-forward layer.
+    /// Intermediate size.
     pub(super) feed_forward: usize,
-    /// Added to the variance before its root is taken.
+    /// Epsilon of layer normalization.
     pub(super) epsilon: f64,
-    /// Pieces that a text may have.
+    /// Position embeddings.
     pub(super) positions: usize,
     /// Attention heads; divides `width`.
     pub(super) heads: usize,
-    /// Layers.
     pub(super) layers: usize,
-    /// Kinds of text; a single one is of the first.
+    /// Token types.
     pub(super) kinds: usize,
-    /// Pieces that are known.
+    /// Vocabulary size.
     pub(super) pieces: usize,
+    pub(super) pooling: Pooling,
 }
 
-/// A network's weights, which never change.
+/// Immutable weights, as `f32`.
 pub(super) struct Bert {
-    heads: usize,
-    pieces: Embedding,
-    /// What is added to each position: of the position and of the kind.
-    places: Tensor,
+    shape: BertShape,
+    tokens: Embedding,
+    positions: Embedding,
+    kinds: Embedding,
     norm: LayerNorm,
     layers: Vec<Layer>,
+    /// Pooler and classifier, for [`Pooling::Rank`].
+    classifier: Option<(Linear, Linear)>,
 }
 
 struct Layer {
@@ -48,70 +99,128 @@ struct Layer {
 }
 
 impl Bert {
-    /// Takes the weights out of a safetensors file. Whatever is missing or has another shape is an error.
-    pub(super) fn read(file: Vec<u8>, shape: &BertShape) -> Result<Self> {
-        let weights = VarBuilder::from_buffered_safetensors(file, DType::F32, &Device::Cpu)?;
+    /// Takes tensors by their GGUF names. One that is missing or has another shape is an error.
+    pub(super) fn new(tensors: HashMap<String, Tensor>, shape: &BertShape) -> Result<Self> {
+        let weights = VarBuilder::from_tensors(tensors, DType::F32, &Device::Cpu);
         let BertShape { width, epsilon, .. } = *shape;
-        let own = weights.pp("embeddings");
-        let positions = own.get((shape.positions, width), "position_embeddings.weight")?;
-        let kinds = own.get((shape.kinds, width), "token_type_embeddings.weight")?;
-        let layer = |number: usize| Layer::read(&weights.pp("encoder.layer").pp(number), shape);
+        let layer = |number: usize| Layer::new(&weights.pp("blk").pp(number), shape);
+        let classifier = || -> Result<_> {
+            Ok((
+                linear(width, width, weights.pp("cls"))?,
+                linear(width, 1, weights.pp("cls.output"))?,
+            ))
+        };
         Ok(Self {
-            heads: shape.heads,
-            pieces: embedding(shape.pieces, width, own.pp("word_embeddings"))?,
-            places: positions.broadcast_add(&kinds.narrow(0, 0, 1)?)?,
-            norm: layer_norm(width, epsilon, own.pp("LayerNorm"))?,
+            shape: *shape,
+            tokens: embedding(shape.pieces, width, weights.pp("token_embd"))?,
+            positions: embedding(shape.positions, width, weights.pp("position_embd"))?,
+            kinds: embedding(shape.kinds, width, weights.pp("token_types"))?,
+            norm: layer_norm(width, epsilon, weights.pp("token_embd_norm"))?,
             layers: (0..shape.layers).map(layer).collect::<Result<_>>()?,
+            classifier: (shape.pooling == Pooling::Rank).then(classifier).transpose()?,
         })
     }
 
-    /// The mean of what the network says of these pieces, of which there is one at least.
-    pub(super) fn mean(&self, pieces: &[u32]) -> Result<Vec<f32>> {
-        let count = pieces.len();
-        let pieces = Tensor::new(pieces, &Device::Cpu)?;
-        let x = self.pieces.forward(&pieces)?.add(&self.places.narrow(0, 0, count)?)?;
-        let mut x = self.norm.forward(&x)?;
+    pub(super) fn width(&self) -> usize {
+        self.shape.width
+    }
+
+    /// One pooled row per input: `[width]`, or `[1]` for [`Pooling::Rank`]. Inputs are packed without padding.
+    pub(super) fn forward(&self, inputs: &[Encoding]) -> Result<Vec<Vec<f32>>> {
+        let embed = |table: &Embedding, ids: fn(&Encoding) -> Vec<u32>| {
+            table.forward(&Tensor::new(
+                inputs.iter().flat_map(ids).collect::<Vec<_>>(),
+                &Device::Cpu,
+            )?)
+        };
+        let places = embed(&self.positions, |it| (0..).take(it.len()).collect())?;
+        let places = (places + embed(&self.kinds, |it| it.get_type_ids().to_vec())?)?;
+        let mut x =
+            self.norm.forward(&(embed(&self.tokens, |it| it.get_ids().to_vec())? + places)?)?;
+        let spans = inputs
+            .iter()
+            .scan(0, |next, it| Some((std::mem::replace(next, *next + it.len()), it.len())));
+        let spans: Vec<(usize, usize)> = spans.collect();
         for layer in &self.layers {
-            x = layer.forward(&x, self.heads)?;
+            x = layer.forward(&x, &spans, self.shape.heads)?;
         }
-        x.mean(0)?.to_vec1()
+        let pool = |&(start, count): &(usize, usize)| match (self.shape.pooling, &self.classifier) {
+            (Pooling::Mean, _) => x.narrow(0, start, count)?.mean(0)?.to_vec1(),
+            (_, None) => x.get(start)?.to_vec1(),
+            (_, Some((pooler, classifier))) => classifier
+                .forward(&pooler.forward(&x.narrow(0, start, 1)?)?.tanh()?)?
+                .get(0)?
+                .to_vec1(),
+        };
+        spans.iter().map(pool).collect()
     }
 }
 
 impl Layer {
-    fn read(weights: &VarBuilder<'_>, shape: &BertShape) -> Result<Self> {
+    fn new(weights: &VarBuilder<'_>, shape: &BertShape) -> Result<Self> {
         let BertShape { width, feed_forward, epsilon, .. } = *shape;
-        let (attention, itself) = (weights.pp("attention"), weights.pp("attention.self"));
         Ok(Self {
-            query: linear(width, width, itself.pp("query"))?,
-            key: linear(width, width, itself.pp("key"))?,
-            value: linear(width, width, itself.pp("value"))?,
-            attended: linear(width, width, attention.pp("output.dense"))?,
-            attention_norm: layer_norm(width, epsilon, attention.pp("output.LayerNorm"))?,
-            up: linear(width, feed_forward, weights.pp("intermediate.dense"))?,
-            down: linear(feed_forward, width, weights.pp("output.dense"))?,
-            norm: layer_norm(width, epsilon, weights.pp("output.LayerNorm"))?,
+            query: linear(width, width, weights.pp("attn_q"))?,
+            key: linear(width, width, weights.pp("attn_k"))?,
+            value: linear(width, width, weights.pp("attn_v"))?,
+            attended: linear(width, width, weights.pp("attn_output"))?,
+            attention_norm: layer_norm(width, epsilon, weights.pp("attn_output_norm"))?,
+            up: linear(width, feed_forward, weights.pp("ffn_up"))?,
+            down: linear(feed_forward, width, weights.pp("ffn_down"))?,
+            norm: layer_norm(width, epsilon, weights.pp("layer_output_norm"))?,
         })
     }
 
-    fn forward(&self, x: &Tensor, heads: usize) -> Result<Tensor> {
-        let attended = self.attended.forward(&self.attend(x, heads)?)?;
+    /// `x` is `[tokens, width]`; `spans` are the first row and the row count of each input.
+    fn forward(&self, x: &Tensor, spans: &[(usize, usize)], heads: usize) -> Result<Tensor> {
+        let attended = self.attended.forward(&self.attend(x, spans, heads)?)?;
         let x = self.attention_norm.forward(&x.add(&attended)?)?;
-        let worked = self.down.forward(&self.up.forward(&x)?.gelu_erf()?)?;
+        let worked = self.down.forward(&apply(self.up.forward(&x)?, bizra_kernels::gelu)?)?;
         self.norm.forward(&x.add(&worked)?)
     }
 
-    fn attend(&self, x: &Tensor, heads: usize) -> Result<Tensor> {
-        let (count, width) = x.dims2()?;
+    fn attend(&self, x: &Tensor, spans: &[(usize, usize)], heads: usize) -> Result<Tensor> {
+        let width = x.dim(1)?;
         let head_width = width / heads;
-        // Heads first.
-        let split = |of: &Linear| {
-            of.forward(x)?.reshape((count, heads, head_width))?.transpose(0, 1)?.contiguous()
+        let (query, key, value) =
+            (self.query.forward(x)?, self.key.forward(x)?, self.value.forward(x)?);
+        let attend = |&(start, count): &(usize, usize)| {
+            // Heads first.
+            let split = |all: &Tensor| {
+                all.narrow(0, start, count)?
+                    .reshape((count, heads, head_width))?
+                    .transpose(0, 1)?
+                    .contiguous()
+            };
+            let scores = split(&query)?.matmul(&split(&key)?.t()?)?;
+            let scale = 1.0 / (head_width as f32).sqrt();
+            apply(scores, |values| bizra_kernels::softmax(values, count, scale))?
+                .matmul(&split(&value)?)?
+                .transpose(0, 1)?
+                .reshape((count, width))
         };
-        let (query, key, value) = (split(&self.query)?, split(&self.key)?, split(&self.value)?);
-        let scores = query.matmul(&key.transpose(1, 2)?.contiguous()?)?;
-        let scores = (scores / (head_width as f64).sqrt())?;
-        let looked = softmax_last_dim(&scores)?.matmul(&value)?;
-        looked.transpose(0, 1)?.contiguous()?.reshape((count, width))
+        Tensor::cat(&spans.iter().map(attend).collect::<Result<Vec<_>>>()?, 0)
     }
+}
+
+/// Runs a kernel on a new contiguous tensor. candle's own GELU and softmax are not vectorized, and took 40 % of the time.
+fn apply(tensor: Tensor, kernel: impl Fn(&mut [f32])) -> Result<Tensor> {
+    struct Kernel<F>(F);
+    impl<F: Fn(&mut [f32])> InplaceOp1 for Kernel<F> {
+        fn name(&self) -> &'static str {
+            "kernel"
+        }
+
+        fn cpu_fwd(&self, storage: &mut CpuStorage, layout: &Layout) -> Result<()> {
+            let (CpuStorage::F32(values), Some((start, end))) =
+                (storage, layout.contiguous_offsets())
+            else {
+                candle_core::bail!("a kernel needs contiguous f32 values");
+            };
+            self.0(&mut values[start..end]);
+            Ok(())
+        }
+    }
+    tensor.inplace_op1(&Kernel(kernel))?;
+    Ok(tensor)
 }

@@ -229,12 +229,12 @@ fn another_kind_of_model_is_refused_with_what_is_wrong() {
         ("model_type", json!("roberta"), "model_type is \"roberta\""),
         ("hidden_act", json!("relu"), "only \"gelu\""),
         ("position_embedding_type", json!("relative_key"), "only \"absolute\""),
-        ("hidden_size", json!(0), "hidden_size is 0"),
-        ("hidden_size", json!(1_u64 << 40), "hidden_size is"),
+        ("hidden_size", json!(0), "embedding_length is 0"),
+        ("hidden_size", json!(1_u64 << 40), "embedding_length is"),
         ("hidden_size", json!("4"), "config.json"),
         ("num_attention_heads", json!(3), "no multiple"),
-        ("layer_norm_eps", json!(-1.0), "layer_norm_eps"),
-        ("max_position_embeddings", json!(2), "no room"),
+        ("layer_norm_eps", json!(-1.0), "layer_norm_epsilon"),
+        ("max_position_embeddings", json!(2), "context_length is 2"),
         ("num_hidden_layers", json!(2), "model.safetensors"),
         ("vocab_size", json!(7), "8 pieces, the model 7"),
         ("hidden_size", json!(8), "model.safetensors"),
@@ -245,7 +245,7 @@ fn another_kind_of_model_is_refused_with_what_is_wrong() {
         assert!(error.contains(said), "{key} {value}: {error}");
     }
     let folder = folder();
-    for (mean, cls, is_known) in [(true, false, true), (false, true, false), (true, true, false)] {
+    for (mean, cls, is_known) in [(true, false, true), (false, true, true), (true, true, false)] {
         let pooling = json!({
             "word_embedding_dimension": WIDTH,
             "pooling_mode_mean_tokens": mean,
@@ -267,5 +267,5 @@ fn weights_that_are_no_numbers_are_found_at_the_start() {
     assert!(error.contains("a first text"), "{error}");
     weights.remove("encoder.layer.0.output.dense.bias");
     write_weights(&folder, &weights);
-    assert!(refused(&folder).contains("output.dense.bias"));
+    assert!(refused(&folder).contains("blk.0.ffn_down.bias"));
 }

@@ -9,7 +9,7 @@ use tokenizers::Tokenizer;
 ///
 /// # Errors
 /// When it is damaged, or of a format or with a part that is not known here.
-pub(super) fn read(bytes: &[u8]) -> Result<Tokenizer, String> {
+pub(crate) fn read(bytes: &[u8]) -> Result<Tokenizer, String> {
     let mut file: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     match file["version"].as_str() {
         Some("1.0") => {}

@@ -1,29 +1,33 @@
 //! The models of the edge backend: which there are, and which of them are in memory.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
-use std::{fs, io};
+use std::time::Duration;
 
 use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
 use bizra_backends::edge::llama_server::{EngineError, LlamaServer, LlamaServerSettings};
 use bizra_backends::edge::process::EngineProcess;
-use bizra_backends::models::tuning::Tuning;
-use bizra_backends::models::{Hold, hold};
+use bizra_backends::models::tuning::{EngineSpeeds, token_times};
+use bizra_backends::models::{Hold, ModelStore, engine, hold};
 use bizra_config::Speculation;
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::resident::{NoMemory, Residents};
-use bizra_domain::inference::{BackendError, InferenceRequest};
+use bizra_domain::inference::route::is_same_model;
+use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::{BackendError, InferenceRequest, KeepAlive, estimate};
 use bizra_engine::demo::{DEMO_NAME, DEMO_NOTE};
-use bizra_engine::generate::GenerateLimits;
+use bizra_engine::files::Stamp;
 use bizra_engine::model::{KnownDigest, ModelSource, digest};
-use bizra_engine::peek::{Peek, Stamp};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::{Instant, timeout, timeout_at};
 use tracing::{info, warn};
 
-use crate::actor::ChildProcesses;
+use crate::actor::{ChildProcesses, run_blocking};
+use crate::actors::backend::edge::NAME;
 use crate::actors::backend::edge::history::EngineHistory;
-use crate::actors::backend::edge::{NAME, decides};
+use crate::actors::backend::edge::settings::EdgeSettings;
 use crate::messages::event::Events;
 use crate::messages::supervisor::ActorInfo;
 
@@ -37,29 +41,39 @@ const LOOK_PAUSE_MIN: Duration = Duration::from_millis(200);
 /// A model that could not be loaded is tried again after so long: memory may be free by then.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
-/// Tokens of context in a process of its own: never less, or nothing of use would fit; and never more,
-/// which is what agents fill.
-const CONTEXT_MIN: usize = 4096;
-const CONTEXT_MAX: usize = 64 << 10;
+/// Time until a llama.cpp that failed to list its GPUs is asked again.
+const PROBE_PAUSE: Duration = Duration::from_secs(60);
+
+/// Time limit for timing one engine, its start included.
+const TIMING_WAIT: Duration = Duration::from_secs(120);
 
 /// Models, in memory and not. Outlives the actor.
 #[derive(Debug)]
 pub(super) struct ModelCache {
-    catalogue: Arc<LocalModels>,
-    /// Runs files where it is installed.
-    server: Option<LlamaServerSettings>,
-    /// As it was at the start: a running engine cannot change it.
-    tuning: Tuning,
-    /// What a request may use of the built-in engine, and how many compute there at once.
-    limits: GenerateLimits,
-    parallel: usize,
-    memory_bytes: u64,
+    catalogue: LocalModels,
+    data_dir: Option<PathBuf>,
+    pub(super) settings: EdgeSettings,
+    /// llama.cpp as it was last found. Held while it lists its GPUs.
+    server: Mutex<Option<ProbedServer>>,
+    /// Requests that compute at once, and a permit for each. Grows when llama.cpp is installed.
+    pub(super) parallel: watch::Sender<usize>,
+    pub(super) places: Semaphore,
+    /// Held while the engines of a model are timed.
+    timing: tokio::sync::Mutex<()>,
     state: Mutex<CacheState>,
     pub(super) events: OnceLock<Events>,
-    /// A use has ended.
+    /// A use or a load has ended, or an idle time has changed.
     freed: Notify,
     /// Held while room is waited for, so that who came first is served first.
     admission_order: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug)]
+struct ProbedServer {
+    configured: LlamaServerSettings,
+    with_gpus: Arc<LlamaServerSettings>,
+    /// When to ask again, if it failed to list its GPUs.
+    retry_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -77,6 +91,9 @@ struct CacheState {
     /// When and why models could not be loaded the last time, until they are.
     broken: BTreeMap<ModelKey, (Instant, String)>,
     digests: BTreeMap<Stamp, KnownDigest>,
+    speeds: EngineSpeeds,
+    /// Of each resident model: the end of its last use, and how long it stays after that.
+    idle: BTreeMap<ModelKey, (Instant, KeepAlive)>,
 }
 
 /// A file in one state, or a model inside the program.
@@ -86,6 +103,8 @@ struct ModelKey {
     stamp: Option<Stamp>,
     /// A model may be in memory once for each role.
     role: EngineRole,
+    /// The llama.cpp that was there when it was loaded.
+    program: Option<PathBuf>,
 }
 
 /// A model that is no longer needed, with what keeps its engine and its file.
@@ -127,8 +146,8 @@ pub(super) enum ModelState {
     OnDisk,
     /// On its way into memory.
     Loading,
-    /// In memory.
-    Loaded,
+    /// In memory, for so much longer if nothing uses it; `None` is without end.
+    Loaded(Option<Duration>),
     /// It cannot be loaded.
     Broken(String),
 }
@@ -158,46 +177,81 @@ struct ModelUse {
 
 impl Drop for ModelUse {
     fn drop(&mut self) {
-        self.cache.state().residents.release(&self.key);
+        let mut state = self.cache.state();
+        state.residents.release(&self.key);
+        state.idle.entry(self.key.clone()).and_modify(|(since, _)| *since = Instant::now());
+        drop(state);
         self.cache.freed.notify_waiters();
     }
 }
 
 impl ModelCache {
-    /// The models of `catalogue`, of which at most so many bytes are in memory. With `server` it runs the
-    /// files.
+    /// The models of `catalogue`. Measurements and the installed llama.cpp are in `data_dir`.
     pub(super) fn new(
         catalogue: LocalModels,
-        server: Option<LlamaServerSettings>,
-        tuning: Tuning,
-        memory_bytes: u64,
-        limits: GenerateLimits,
-        parallel: usize,
+        data_dir: Option<PathBuf>,
+        settings: EdgeSettings,
     ) -> Self {
-        let catalogue = if server.is_some() { catalogue.with_server() } else { catalogue };
         let state = CacheState {
             seen: Arc::from([]),
             seen_at: None,
             folder: None,
-            residents: Residents::new(memory_bytes),
+            residents: Residents::new(settings.ram_bytes),
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
             holds: BTreeMap::new(),
             broken: BTreeMap::new(),
             digests: BTreeMap::new(),
+            speeds: data_dir.as_deref().map(EngineSpeeds::read).unwrap_or_default(),
+            idle: BTreeMap::new(),
         };
+        let server = LlamaServerSettings::from_config(
+            &settings.config,
+            &data_dir.clone().unwrap_or_default(),
+        );
+        let parallel = settings.parallel(server.as_ref());
         Self {
-            catalogue: Arc::new(catalogue),
-            tuning,
-            server,
-            limits,
-            parallel,
-            memory_bytes,
+            catalogue,
+            timing: tokio::sync::Mutex::default(),
+            data_dir,
+            settings,
+            server: Mutex::default(),
+            parallel: watch::Sender::new(parallel),
+            places: Semaphore::new(parallel),
             state: Mutex::new(state),
             events: OnceLock::new(),
             freed: Notify::new(),
             admission_order: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Finds llama.cpp, and asks a new one for its GPUs. Blocks meanwhile.
+    fn find_server(&self) -> Option<Arc<LlamaServerSettings>> {
+        let found = LlamaServerSettings::from_config(
+            &self.settings.config,
+            &self.data_dir.clone().unwrap_or_default(),
+        )?;
+        let mut known = self.server.lock().unwrap_or_else(PoisonError::into_inner);
+        known.take_if(|it| {
+            it.configured != found || it.retry_at.is_some_and(|at| at < Instant::now())
+        });
+        let server = known.get_or_insert_with(|| {
+            let probed = engine::gpu_bytes(&found.program);
+            let gpu_bytes = probed.unwrap_or(0);
+            info!(actor = NAME, program = %found.program.display(), gpu_bytes, "llama.cpp found");
+            self.parallel.send_if_modified(|parallel| {
+                let more = found.parallel.saturating_sub(*parallel);
+                self.places.add_permits(more);
+                *parallel += more;
+                more > 0
+            });
+            ProbedServer {
+                configured: found.clone(),
+                with_gpus: Arc::new(LlamaServerSettings { gpu_bytes, ..found }),
+                retry_at: probed.is_none().then(|| Instant::now() + PROBE_PAUSE),
+            }
+        });
+        Some(Arc::clone(&server.with_gpus))
     }
 
     fn state(&self) -> MutexGuard<'_, CacheState> {
@@ -209,11 +263,14 @@ impl ModelCache {
         self.state().broken.clear();
         let cache = Arc::clone(self);
         tokio::spawn(async move {
+            for name in cache.settings.unmatched(&cache.look(LOOK_PAUSE).await) {
+                warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
+            }
             match cache.find(None).await {
                 // A request came first. Loading the default now could evict the model that it asked for.
                 Ok(_) if cache.has_engine() => {}
                 // `load` logs its own failures.
-                Ok(seen) => _ = cache.take(&seen).await,
+                Ok(seen) => _ = cache.keep_alive(seen, None).await,
                 Err(error) => warn!(actor = NAME, %error, "no model, the node serves without"),
             }
         });
@@ -228,27 +285,94 @@ impl ModelCache {
         })
     }
 
+    /// Unloads models as their idle time runs out. Never returns.
+    pub(super) async fn unload_idle(self: Arc<Self>) {
+        loop {
+            let mut changed = std::pin::pin!(self.freed.notified());
+            changed.as_mut().enable();
+            match self.expire() {
+                Some(next) => _ = timeout_at(next, changed).await,
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Unloads the models whose time has come, and returns when that of the next one comes.
+    fn expire(&self) -> Option<Instant> {
+        let (mut state, now) = (self.state(), Instant::now());
+        let expiries: BTreeMap<ModelKey, Instant> =
+            state.idle.keys().filter_map(|key| Some((key.clone(), state.expiry(key)?))).collect();
+        let gone = state.residents.evict(|key| expiries.get(key).is_some_and(|at| *at <= now));
+        let gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        drop(state);
+        for Unloaded { key, .. } in gone {
+            info!(actor = NAME, model = key.title, "idle model unloaded");
+        }
+        expiries.into_values().filter(|at| *at > now).min()
+    }
+
+    /// Loads a model and sets its idle time, or unloads it for a time of 0, as soon as no request uses it.
+    ///
+    /// # Errors
+    /// When it cannot be loaded.
+    pub(super) async fn keep_alive(
+        self: &Arc<Self>,
+        mut seen: FoundModel,
+        keep_alive: Option<KeepAlive>,
+    ) -> Result<(), BackendError> {
+        if keep_alive == Some(KeepAlive::For(0)) {
+            self.set_idle_time(&seen, KeepAlive::For(0));
+            return Ok(());
+        }
+        if self.break_even(&seen).await > 0 {
+            seen.role = EngineRole::BuiltIn;
+        }
+        self.take(&seen, keep_alive).await.map(drop)
+    }
+
+    /// Sets the idle time of a model in all of its roles.
+    fn set_idle_time(&self, seen: &FoundModel, keep_alive: KeepAlive) {
+        let title = seen.source.title();
+        self.state()
+            .idle
+            .iter_mut()
+            .filter(|(key, _)| key.title == title)
+            .for_each(|(_, (_, time))| *time = keep_alive);
+        self.expire();
+        self.freed.notify_waiters();
+    }
+
     /// All models, the default first, and where each stands.
-    pub(super) async fn list(&self) -> Vec<(FoundModel, ModelState)> {
+    pub(super) async fn list(self: &Arc<Self>) -> Vec<(FoundModel, ModelState)> {
         let seen = self.look(LOOK_PAUSE).await;
         let state = self.state();
+        let loaded = |key: ModelKey| match &*state.loads.get(&key)?.borrow() {
+            Load::Ready(it) if it.engine.process().end().is_some() => Some(ModelState::OnDisk),
+            Load::Ready(_) => Some(ModelState::Loaded(match state.idle.get(&key)? {
+                (_, KeepAlive::Forever) => None,
+                (_, KeepAlive::For(ms)) => Some(
+                    state.expiry(&key).map_or(Duration::from_millis(*ms), |at| at - Instant::now()),
+                ),
+            })),
+            Load::Loading => Some(ModelState::Loading),
+            Load::Broken(reason) => Some(ModelState::Broken(reason.clone())),
+        };
         let standing = |seen: &FoundModel| {
             let key = ModelKey::of(seen);
-            match state.loads.get(&key).map(|load| load.borrow().clone()) {
-                Some(Load::Ready(it)) if it.engine.process().end().is_some() => ModelState::OnDisk,
-                Some(Load::Ready(_)) => ModelState::Loaded,
-                Some(Load::Loading) => ModelState::Loading,
-                Some(Load::Broken(reason)) => ModelState::Broken(reason),
-                None => match (&seen.peek, state.broken.get(&key)) {
-                    (Err(reason), _) | (_, Some((_, reason))) => ModelState::Broken(reason.clone()),
-                    (Ok(peek), None) => {
-                        let fits = state.residents.could_fit(self.needed_bytes(seen, peek));
-                        fits.map_or_else(
-                            |error| ModelState::Broken(too_large(seen, &error)),
-                            |()| ModelState::OnDisk,
-                        )
+            let roles = [EngineRole::Main, EngineRole::BuiltIn, EngineRole::Logprobs];
+            match (
+                &seen.peek,
+                roles.into_iter().find_map(|role| loaded(ModelKey { role, ..key.clone() })),
+                state.broken.get(&key),
+            ) {
+                (Ok(_), Some(standing), _) => standing,
+                (Err(reason), ..) | (_, _, Some((_, reason))) => ModelState::Broken(reason.clone()),
+                (Ok(_), None, None) => {
+                    match state.residents.could_fit(self.settings.charged_bytes(seen)) {
+                        Ok(()) => ModelState::OnDisk,
+                        Err(error) => ModelState::Broken(too_large(seen, &error)),
                     }
-                },
+                }
             }
         };
         seen.iter().map(|seen| (seen.clone(), standing(seen))).collect()
@@ -258,30 +382,47 @@ impl ModelCache {
     ///
     /// # Errors
     /// When there is none, or its file cannot be used.
-    pub(super) async fn find(&self, asked: Option<&str>) -> Result<FoundModel, BackendError> {
-        let is_asked = |seen: &&FoundModel| asked.is_none_or(|name| seen.name == name);
+    pub(super) async fn find(
+        self: &Arc<Self>,
+        asked: Option<&str>,
+    ) -> Result<FoundModel, BackendError> {
+        let pick = |seen: &[FoundModel]| {
+            let Some(name) = asked else { return seen.first().cloned() };
+            // The router's list may be a moment old, and the model be listed under another of its names by now.
+            let by_alias =
+                || seen.iter().find(|it| it.aliases.iter().any(|alias| is_same_model(alias, name)));
+            seen.iter().find(|it| it.name == name).or_else(by_alias).cloned()
+        };
         let mut seen = self.look(LOOK_PAUSE).await;
         // It may have come since.
-        if seen.iter().find(is_asked).is_none_or(|seen| seen.peek.is_err()) {
+        if pick(&seen).is_none_or(|seen| seen.peek.is_err()) {
             seen = self.look(LOOK_PAUSE_MIN).await;
         }
-        let Some(found) = seen.iter().find(is_asked) else {
+        let Some(found) = pick(&seen) else {
             let model = asked.unwrap_or_default().to_owned();
             let available = seen.iter().filter(|seen| seen.peek.is_ok());
             let available = available.map(|seen| seen.name.clone()).collect();
             return Err(BackendError::UnknownModel { model, available });
         };
         match &found.peek {
-            Ok(_) => Ok(found.clone()),
+            Ok(_) => Ok(found),
             Err(reason) => Err(BackendError::Unusable(reason.clone())),
         }
     }
 
     /// The model whose bytes have this digest, if the built-in engine reads it, and the bytes of its weights. Files
     /// that were never loaded are read only if they have this name.
-    pub(super) async fn find_digest(&self, name: &str, wanted: &str) -> Option<(ModelSource, u64)> {
+    pub(super) async fn find_digest(
+        self: &Arc<Self>,
+        name: &str,
+        wanted: &str,
+    ) -> Option<(ModelSource, u64)> {
         for seen in self.look(LOOK_PAUSE).await.iter() {
-            let Some(peek) = seen.peek.as_ref().ok().filter(|peek| peek.parameters.is_some())
+            let Some(peek) = seen
+                .peek
+                .as_ref()
+                .ok()
+                .filter(|peek| peek.needs_server.is_none() && peek.form == Form::Chat)
             else {
                 continue;
             };
@@ -304,11 +445,16 @@ impl ModelCache {
         None
     }
 
-    /// A use of a model that was found; loads it, if need be when others make room.
+    /// A use of a model that was found; loads it, if need be when others make room. As in Ollama, `keep_alive` holds
+    /// until the model is unloaded or another request sets it.
     ///
     /// # Errors
     /// When it cannot be loaded, or never fits.
-    pub(super) async fn take(self: &Arc<Self>, seen: &FoundModel) -> Result<Lease, BackendError> {
+    pub(super) async fn take(
+        self: &Arc<Self>,
+        seen: &FoundModel,
+        keep_alive: Option<KeepAlive>,
+    ) -> Result<Lease, BackendError> {
         let key = ModelKey::of(seen);
         let mut load = {
             let _first = self.admission_order.lock().await;
@@ -331,6 +477,9 @@ impl ModelCache {
             }
         };
         let held = ModelUse { cache: Arc::clone(self), key };
+        if let Some(keep_alive) = keep_alive {
+            self.set_idle_time(seen, keep_alive);
+        }
         let ended = load.wait_for(|load| !matches!(load, Load::Loading)).await;
         match ended.as_deref() {
             Ok(Load::Ready(model)) => Ok(Lease { model: model.clone(), held }),
@@ -351,7 +500,7 @@ impl ModelCache {
         {
             return Ok(watch::Sender::new(Load::Broken(reason.clone())).subscribe());
         }
-        let bytes = seen.peek.as_ref().map_or(0, |peek| self.needed_bytes(seen, peek));
+        let bytes = self.settings.charged_bytes(seen);
         // A process that is gone is started again, in the same room.
         if let Some(load) = state.loads.get(key)
             && matches!(&*load.borrow(), Load::Ready(model) if model.engine.process().end().is_some())
@@ -360,6 +509,10 @@ impl ModelCache {
         }
         let gone = state.residents.admit(key.clone(), bytes)?;
         let gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        state
+            .idle
+            .entry(key.clone())
+            .or_insert_with(|| (Instant::now(), self.settings.keep_alive(seen)));
         let (load, is_new) = match state.loads.get(key) {
             Some(load) => (load.subscribe(), false),
             None => {
@@ -387,83 +540,99 @@ impl ModelCache {
         Ok(load)
     }
 
-    /// The settings for a model that llama.cpp runs.
-    fn server_for(&self, seen: &FoundModel) -> Option<&LlamaServerSettings> {
-        let is_file = matches!(seen.source, ModelSource::Path(_));
-        self.server.as_ref().filter(|_| is_file && seen.role != EngineRole::PromptLogprobs)
-    }
-
-    /// How llama.cpp guesses ahead for a model. It cannot where there are pictures, and a decision has no text.
-    fn speculation(&self, seen: &FoundModel) -> Speculation {
-        let can = seen.role == EngineRole::Main && seen.projector.is_none() && !decides(seen);
-        match self.server_for(seen).filter(|_| can).map_or(Speculation::None, |it| it.speculation) {
-            Speculation::Auto => self.tuning.speculation(seen),
-            chosen => chosen,
-        }
-    }
-
     /// Which engine of a model serves a request.
-    pub(super) fn role_for(&self, seen: &FoundModel, request: &InferenceRequest) -> EngineRole {
+    pub(super) async fn role_for(
+        self: &Arc<Self>,
+        seen: &FoundModel,
+        request: &InferenceRequest,
+    ) -> EngineRole {
+        let needs_server = request.tools.is_some()
+            || request.has_images()
+            || matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
+        let prompt_tokens = estimate::prompt_tokens(request);
         match request.logprobs {
-            Some(wanted) if wanted.has_prompt && self.has_server(seen) => {
-                EngineRole::PromptLogprobs
+            Some(wanted) if wanted.has_prompt && seen.server.is_some() => EngineRole::BuiltIn,
+            Some(_) if self.settings.speculation(seen) != Speculation::None => EngineRole::Logprobs,
+            _ if needs_server
+                || !self.settings.fits_built_in(seen, prompt_tokens + request.max_tokens) =>
+            {
+                EngineRole::Main
             }
-            Some(_) if self.speculation(seen) != Speculation::None => EngineRole::Logprobs,
+            _ if prompt_tokens < self.break_even(seen).await => EngineRole::BuiltIn,
             _ => EngineRole::Main,
         }
     }
 
-    /// Whether llama.cpp runs a model.
-    pub(super) fn has_server(&self, seen: &FoundModel) -> bool {
-        self.server_for(seen).is_some()
+    /// The prompt length in tokens below which the built-in engine is faster than llama.cpp; 0 if it is no choice. The first
+    /// call for a model on an idle node times both.
+    async fn break_even(self: &Arc<Self>, seen: &FoundModel) -> usize {
+        if !self.settings.has_choice(seen) {
+            return 0;
+        }
+        let known = self.state().speeds.get(seen);
+        if known.is_some() || self.is_computing() {
+            return known.unwrap_or(0);
+        }
+        // A task, so that a caller who leaves does not make the next one start over.
+        tokio::spawn(Arc::clone(self).time_engines(seen.clone())).await.unwrap_or(0)
     }
 
-    /// Tokens of prompt and answer that a model in llama.cpp has room for: as many as it was
-    /// made for, while they take no more than a quarter of the memory for models.
-    pub(super) fn context_tokens(&self, seen: &FoundModel, peek: &Peek) -> Option<usize> {
-        self.server_for(seen)?;
-        let left = self.memory_bytes.saturating_sub(peek.weights_bytes);
-        let room = left.min(self.memory_bytes / 4) / peek.token_bytes.max(1);
-        let room = usize::try_from(room).unwrap_or(usize::MAX).clamp(CONTEXT_MIN, CONTEXT_MAX);
-        Some(peek.context_length.min(room))
+    fn is_computing(&self) -> bool {
+        self.places.available_permits() < *self.parallel.borrow()
     }
 
-    /// Bytes that a model takes: its weights, and in llama.cpp what requests remember.
-    fn needed_bytes(&self, seen: &FoundModel, peek: &Peek) -> u64 {
-        let context = self.context_tokens(seen, peek).unwrap_or(0) as u64;
-        let projector = seen.projector.as_ref().filter(|_| self.has_server(seen));
-        let weights = peek.weights_bytes + projector.map_or(0, |projector| projector.bytes);
-        weights.saturating_add(context.saturating_mul(peek.token_bytes))
+    /// Measures [`Self::break_even`], and leaves the faster engine loaded.
+    async fn time_engines(self: Arc<Self>, seen: FoundModel) -> usize {
+        let _timing = self.timing.lock().await;
+        if let Some(tokens) = self.state().speeds.get(&seen) {
+            return tokens;
+        }
+        let own = FoundModel { role: EngineRole::BuiltIn, ..seen.clone() };
+        let time = async |seen: &FoundModel| {
+            let timed =
+                async { token_times(&*self.take(seen, None).await.ok()?.model.engine).await.ok() };
+            (timeout(TIMING_WAIT, timed).await.ok().flatten(), self.is_computing())
+        };
+        let (built_in, was_computing) = time(&own).await;
+        let (llama_cpp, is_computing) = time(&seen).await;
+        let measured = built_in.zip(llama_cpp).map(|(own, server)| own.break_even(server));
+        let tokens = measured.unwrap_or(0);
+        info!(actor = NAME, model = seen.name, ?built_in, ?llama_cpp, tokens, "engines timed");
+        let slower = ModelKey::of(if tokens > 0 { &seen } else { &own });
+        let mut state = self.state();
+        state.speeds.insert(&seen, tokens);
+        let gone = state.residents.evict(|key| *key == slower);
+        let _gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        drop(state);
+        // A failed or disturbed timing counts only until the node restarts.
+        let is_sound = measured.is_some() && !was_computing && !is_computing;
+        if let Some(data_dir) = self.data_dir.as_ref().filter(|_| is_sound)
+            && let Err(error) = EngineSpeeds::store(data_dir, &seen, tokens)
+        {
+            warn!(actor = NAME, %error, "the timing of the engines was not stored");
+        }
+        tokens
     }
 
-    /// The most memory that the process of the built-in engine may take for a model, in bytes: twice what its
-    /// weights and its requests need, which is more than any did, and what the program itself takes.
-    fn built_in_bytes(&self, peek: &Peek) -> u64 {
-        let tokens = peek.context_length.min(self.limits.context_tokens_max) * self.parallel;
-        // It remembers numbers of four bytes, where llama.cpp has two.
-        let sessions = (tokens as u64).saturating_mul(peek.token_bytes).saturating_mul(2);
-        peek.weights_bytes.saturating_add(sessions).saturating_mul(2).saturating_add(1 << 30)
-    }
-
-    /// Starts the engine of a model, and reads the digest meanwhile.
+    /// Starts the engine of a model, and meanwhile reads the digest and compares it with that of the installation.
     async fn start(&self, seen: &FoundModel, known: Option<KnownDigest>) -> Result<Loaded, String> {
-        let source = seen.source.clone();
-        let reading = tokio::task::spawn_blocking(move || {
-            let held = match &source {
-                ModelSource::Path(path) => hold(path).ok(),
-                ModelSource::Embedded { .. } => None,
-            };
-            digest(&source, known.as_ref()).map(|known| (known, held))
-        });
-        let (engine, read) = tokio::join!(self.start_engine(seen), reading);
-        let engine = engine?;
+        let (source, store) =
+            (seen.source.clone(), self.data_dir.as_ref().map(|it| ModelStore::new(it, 0)));
         let fail =
             |reason: &dyn std::fmt::Display| format!("model {}: {reason}", seen.source.title());
-        let read = read.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-        let (digest, held) = read.map_err(|error| fail(&error))?;
+        let reading = run_blocking(move || {
+            let read = digest(&source, known.as_ref())
+                .map_err(|error| format!("model {}: {error}", source.title()))?;
+            let ModelSource::Path(path) = &source else { return Ok((read, None)) };
+            store.map_or(Ok(()), |store| store.confirm(path, &read.digest))?;
+            Ok::<_, String>((read, hold(path).ok()))
+        });
+        let (engine, read) = tokio::join!(self.start_engine(seen), reading);
+        // Damage is the cause of whatever the engine says.
+        let ((digest, held), engine) = (read?, engine?);
         // The digest names the weights only if nobody wrote in between.
         if let ModelSource::Path(path) = &seen.source
-            && fs::metadata(path).ok().map(|metadata| Stamp::of(&metadata)) != digest.stamp
+            && Stamp::of_model(path).ok() != digest.stamp
         {
             return Err(fail(&"it changed while it was read"));
         }
@@ -472,23 +641,21 @@ impl ModelCache {
 
     async fn start_engine(&self, seen: &FoundModel) -> Result<Arc<dyn EngineProcess>, String> {
         let peek = seen.peek.as_ref().map_err(Clone::clone)?;
-        if let (Some(settings), ModelSource::Path(path)) = (self.server_for(seen), &seen.source) {
-            let context_tokens = self.context_tokens(seen, peek).unwrap_or(CONTEXT_MIN);
-            let projector = seen.projector.as_ref().map(|projector| projector.path.clone());
-            let speculation = self.speculation(seen);
-            let settings =
-                LlamaServerSettings { context_tokens, projector, speculation, ..settings.clone() };
+        if let (Some(settings), ModelSource::Path(path)) =
+            (self.settings.server(seen, peek), &seen.source)
+        {
             match LlamaServer::start(path, &settings).await {
-                Err(error @ EngineError::Start { .. }) if settings.is_optional => {
+                Err(error @ EngineError::Start { .. })
+                    if settings.is_optional && peek.needs_server.is_none() =>
+                {
                     warn!(actor = NAME, model = seen.name, %error, "the built-in engine serves");
                 }
                 Err(error) => return Err(format!("model {}: {error}", path.display())),
                 Ok(server) => return Ok(Arc::new(server)),
             }
         }
-        let started = BuiltInEngine::start(&seen.source, self.built_in_bytes(peek), self.limits);
-        let engine = started.await.map_err(|error| error.to_string())?;
-        Ok(Arc::new(engine))
+        let started = BuiltInEngine::start(&seen.source, self.settings.built_in(seen, peek));
+        Ok(Arc::new(started.await.map_err(|error| error.to_string())?))
     }
 
     async fn load(self: Arc<Self>, key: ModelKey, seen: FoundModel) {
@@ -517,16 +684,17 @@ impl ModelCache {
                     state.digests.insert(stamp, digest);
                 }
                 state.broken.remove(&key);
-                if let Some(held) = held {
-                    state.holds.insert(key.clone(), held);
-                }
+                // Unless it was evicted while it loaded.
                 if let Some(load) = state.loads.get(&key) {
                     load.send_replace(Load::Ready(model));
+                    state.holds.extend(held.map(|held| (key.clone(), held)));
+                    state.idle.entry(key).and_modify(|(since, _)| *since = Instant::now());
                 }
             }
             Err(reason) => {
                 warn!(actor = NAME, model = seen.name, reason, "model not loaded");
                 state.residents.remove(&key);
+                state.idle.remove(&key);
                 if let Some(history) = state.histories.get(&key) {
                     history.did_not_start(&reason);
                 }
@@ -534,24 +702,25 @@ impl ModelCache {
                     load.send_replace(Load::Broken(reason.clone()));
                 }
                 state.broken.insert(key, (Instant::now(), reason));
-                drop(state);
-                self.freed.notify_waiters();
             }
         }
+        drop(state);
+        self.freed.notify_waiters();
     }
 
     /// What there is, looked at no longer than `pause` ago.
-    async fn look(&self, pause: Duration) -> Arc<[FoundModel]> {
+    async fn look(self: &Arc<Self>, pause: Duration) -> Arc<[FoundModel]> {
         let known = {
             let state = self.state();
             let is_recent = state.seen_at.is_some_and(|at| at.elapsed() < pause);
             is_recent.then_some(state.folder)
         };
-        let catalogue = Arc::clone(&self.catalogue);
+        let cache = Arc::clone(self);
         // The folder changes with every model that is pulled, imported or removed, which shows at once.
         let looked = tokio::task::spawn_blocking(move || {
-            let folder = catalogue.folder();
-            (known != Some(folder)).then(|| (folder, catalogue.look()))
+            let folder = cache.catalogue.folders();
+            (known != Some(folder))
+                .then(|| (folder, cache.catalogue.look(cache.find_server().as_ref())))
         });
         let looked = looked.await;
         let mut state = self.state();
@@ -569,7 +738,7 @@ impl ModelCache {
             info!(
                 actor = NAME,
                 model = key.title,
-                "model unloaded, as its file was removed or replaced"
+                "model unloaded, as its file or its engine was removed or replaced"
             );
         }
         seen
@@ -580,7 +749,9 @@ impl ChildProcesses for ModelCache {
     fn list(&self) -> Vec<ActorInfo> {
         let state = self.state();
         let histories = state.histories.iter();
-        histories.map(|(key, it)| it.describe(state.residents.users(key), self.parallel)).collect()
+        histories
+            .map(|(key, it)| it.describe(state.residents.users(key), *self.parallel.borrow()))
+            .collect()
     }
 
     fn kill(&self, name: Option<&str>) {
@@ -605,8 +776,21 @@ fn too_large(seen: &FoundModel, error: &NoMemory) -> String {
 impl CacheState {
     /// Takes a model out of memory, which ends its engine when the answer is dropped.
     fn unload(&mut self, key: ModelKey) -> Unloaded {
+        self.idle.remove(&key);
         self.histories.remove(&key);
         Unloaded { _load: self.loads.remove(&key), _hold: self.holds.remove(&key), key }
+    }
+
+    /// The time at which an idle model is unloaded; `None` while it is used or loading, and if it stays.
+    fn expiry(&self, key: &ModelKey) -> Option<Instant> {
+        let is_loading =
+            self.loads.get(key).is_some_and(|load| matches!(*load.borrow(), Load::Loading));
+        match self.idle.get(key)? {
+            (since, KeepAlive::For(ms)) if !is_loading && self.residents.users(key) == 0 => {
+                Some(*since + Duration::from_millis(*ms))
+            }
+            _ => None,
+        }
     }
 
     /// Drops what was known of files that are no longer there, and their models unless they are in use.
@@ -614,7 +798,11 @@ impl CacheState {
         let seen = Arc::clone(&self.seen);
         let is_there = |stamp: &Stamp| seen.iter().any(|seen| seen.stamp == Some(*stamp));
         self.digests.retain(|stamp, _| is_there(stamp));
-        let is_left = |key: &ModelKey| key.stamp.is_none_or(|stamp| is_there(&stamp));
+        let is_left = |key: &ModelKey| {
+            seen.iter().any(|seen| {
+                seen.peek.is_ok() && ModelKey { role: key.role, ..ModelKey::of(seen) } == *key
+            })
+        };
         self.broken.retain(|key, _| is_left(key));
         // Also of those still in use, whose names the files that replaced them may have.
         self.histories.retain(|key, _| is_left(key));
@@ -626,6 +814,11 @@ impl CacheState {
 impl ModelKey {
     fn of(seen: &FoundModel) -> Self {
         let FoundModel { source, stamp, role, .. } = seen;
-        Self { title: source.title(), stamp: *stamp, role: *role }
+        Self {
+            title: source.title(),
+            stamp: *stamp,
+            role: *role,
+            program: seen.server.as_ref().map(|it| it.program.clone()),
+        }
     }
 }

@@ -55,7 +55,7 @@ impl EngineHistory {
         let role = match seen.role {
             EngineRole::Main => "",
             EngineRole::Logprobs => ":logprobs",
-            EngineRole::PromptLogprobs => ":echo",
+            EngineRole::BuiltIn => ":built-in",
         };
         let log = Arc::new(Mutex::new(EngineLog { events, ..EngineLog::default() }));
         Self { name: format!("{NAME}:{}{role}", seen.name).as_str().into(), log }

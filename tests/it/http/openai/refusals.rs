@@ -228,7 +228,6 @@ async fn a_parameter_that_is_not_served_is_harmless_or_refused_by_name() {
         ("json_schema", json!(null), json!({})),
         ("modalities", json!(["text"]), json!(["text", "audio"])),
         ("best_of", json!(1), json!(2)),
-        ("suffix", json!(""), json!("b")),
         ("prompt_logprobs", json!(null), json!(2)),
         ("ignore_eos", json!(false), json!(true)),
         ("min_tokens", json!(0), json!(5)),

@@ -98,6 +98,8 @@ impl Sequence {
         };
         match (&part, id) {
             (Err(error), _) => self.fail(error),
+            // The node matched a stop string, so the server has yet to notice that the connection is closed.
+            (Ok(AnswerPart::End(end)), _) if end.stop_sequence.is_some() => {}
             (Ok(AnswerPart::End(_)), _) => (self.is_running, self.lease) = (false, None),
             (Ok(AnswerPart::Prompt(tokens)), Some(id)) => {
                 _ = self.scheduler.send_if_modified(|it| it.set_prompt_tokens(id, *tokens))

@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::inference::conversation::Form;
 
 fn words(count: usize) -> String {
     vec!["word"; count].join(" ")
@@ -309,7 +310,8 @@ fn a_model_is_found_by_all_its_names_in_any_spelling() {
     let model = |name: &str, aliases: &[&str]| ModelInfo {
         calls_tools: false,
         reads_images: false,
-        decides: false,
+        forms: vec![Form::Chat, Form::Completion],
+        footprint: Default::default(),
         is_demo: false,
         name: name.to_owned(),
         aliases: aliases.iter().map(|alias| (*alias).to_owned()).collect(),

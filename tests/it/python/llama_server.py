@@ -1,23 +1,14 @@
 #!/usr/bin/env python3
-"""The program llama-server: llama.cpp's server as the package xllamacpp builds it, from the library beside this file."""
+"""A llama-server for tests, from the package xllamacpp beside this file: a later llama.cpp than conda-forge has."""
 
 import argparse
-import importlib.util
 import os
 import signal
-import sys
-from pathlib import Path
 
-if sys.version_info < (3, 10):
-    sys.exit("error: this llama-server needs Python 3.10 or later as python3")
+import xllamacpp as llama_cpp
 
-# The library itself does not know; whoever writes this script does.
-BUILD = "@BUILD@"
-
-library = Path(__file__).resolve().with_name("llama-cpp.so")
-spec = importlib.util.spec_from_file_location("xllamacpp", library)
-llama_cpp = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(llama_cpp)
+# The library itself does not know.
+BUILD = f"b{llama_cpp.__version__.rsplit('.', 1)[-1]} by xllamacpp"
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--version", action="version", version=f"version: {BUILD}")

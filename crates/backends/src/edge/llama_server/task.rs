@@ -1,0 +1,66 @@
+//! Embeddings and rerank in llama.cpp's server, which fails on an input that is too long instead of truncating it.
+
+use bizra_domain::inference::answer::{AnswerEnd, ServerError};
+use bizra_domain::inference::task::Task;
+use serde_json::json;
+
+use super::LlamaServer;
+
+/// Special tokens around an input and its query.
+const SPECIAL_TOKENS: usize = 4;
+
+/// Tokens of the instructions that rerankers with a long context put around the texts.
+const TEMPLATE_TOKENS: usize = 128;
+
+impl LlamaServer {
+    /// Computes a task in batches that fit the context together.
+    pub(super) async fn compute(&self, mut task: Task) -> Result<AnswerEnd, ServerError> {
+        let context = self.scheduler.borrow().capacity();
+        let mut fixed = SPECIAL_TOKENS;
+        if let Some(query) = &task.query {
+            fixed += self.count(query).await?
+                + if context > 8 * TEMPLATE_TOKENS { TEMPLATE_TOKENS } else { 0 };
+        }
+        let (mut batches, mut filled, mut is_truncated) =
+            (Vec::<Vec<String>>::new(), usize::MAX, false);
+        for mut input in std::mem::take(&mut task.inputs) {
+            // No token is shorter than a byte.
+            let mut tokens = fixed
+                + if fixed + input.len() < context / 4 {
+                    input.len()
+                } else {
+                    self.count(&input).await?
+                };
+            while tokens > context {
+                if !task.truncate || fixed >= context {
+                    return Err(ServerError::TooLong { tokens, context });
+                }
+                input.truncate(
+                    input.floor_char_boundary(input.len() * (context - fixed) / (tokens - fixed)),
+                );
+                (tokens, is_truncated) = (fixed + self.count(&input).await?, true);
+            }
+            filled = filled.saturating_add(tokens);
+            match batches.last_mut() {
+                Some(batch) if filled <= context => batch.push(input),
+                _ => {
+                    batches.push(vec![input]);
+                    filled = tokens;
+                }
+            }
+        }
+        let (mut vectors, mut tokens) = (Vec::new(), Some(0));
+        for inputs in batches {
+            let _whole_context = self.batch.lock().await;
+            let end = self.server.compute("", &Task { inputs, ..task.clone() }).await?;
+            tokens = tokens.zip(end.prompt_tokens).map(|(before, more)| before + more);
+            vectors.extend(end.vectors);
+        }
+        Ok(AnswerEnd::of_task(vectors, tokens, is_truncated))
+    }
+
+    async fn count(&self, text: &str) -> Result<usize, ServerError> {
+        let tokens = self.server.call("tokenize", Some(&json!({ "content": text }))).await?;
+        Ok(tokens["tokens"].as_array().map_or(0, Vec::len))
+    }
+}

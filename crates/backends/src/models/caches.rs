@@ -1,0 +1,168 @@
+//! Models that other programs keep on this machine: Ollama, LM Studio and the hub's own library. Only read.
+
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+use bizra_domain::model_store::{ModelName, Sha256, Shard};
+use bizra_engine::files::model_files;
+use serde_json::Value;
+
+use crate::edge::catalogue::{Projector, is_projector};
+
+/// Files that are looked at in one cache, and the depth of its folders.
+const FILES_MAX: usize = 4096;
+const DEPTH_MAX: usize = 5;
+
+/// Size limit of an Ollama manifest, in bytes.
+const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+
+/// Root folders of the caches. They need not exist.
+#[derive(Clone, Debug, Default)]
+pub struct Caches {
+    /// Folders with `manifests` and `blobs`.
+    pub ollama: Vec<PathBuf>,
+    /// Folders with `PUBLISHER/REPO/*.gguf`.
+    pub lm_studio: Vec<PathBuf>,
+    /// Folders with `models--OWNER--REPO`.
+    pub hub: Vec<PathBuf>,
+}
+
+/// A GGUF model in a cache.
+#[derive(Clone, Debug)]
+pub struct CachedModel {
+    /// Ollama's name for it, or that of its file.
+    pub name: ModelName,
+    /// The cache, for people.
+    pub source: &'static str,
+    /// The file, or the first shard.
+    pub path: PathBuf,
+    /// The vision projector.
+    pub projector: Option<PathBuf>,
+    /// Size of all files.
+    pub bytes: u64,
+}
+
+impl Caches {
+    /// The default folders of the current user, or those that the programs' own variables name.
+    #[must_use]
+    pub fn of_user() -> Self {
+        let variable =
+            |name: &str| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+        let home = |path: &str| Some(variable("HOME")?.join(path));
+        let cache = variable("XDG_CACHE_HOME").or_else(|| home(".cache"));
+        let hub_home = variable("HF_HOME").or_else(|| Some(cache?.join("huggingface")));
+        // Ollama's installer for Linux runs it as a user of its own.
+        let ollama =
+            home(".ollama/models").into_iter().chain(["/usr/share/ollama/.ollama/models".into()]);
+        Self {
+            ollama: variable("OLLAMA_MODELS").map_or_else(|| ollama.collect(), |it| vec![it]),
+            lm_studio: [".lmstudio/models", ".cache/lm-studio/models"]
+                .into_iter()
+                .filter_map(home)
+                .collect(),
+            hub: variable("HF_HUB_CACHE")
+                .or_else(|| Some(hub_home?.join("hub")))
+                .into_iter()
+                .collect(),
+        }
+    }
+
+    /// All complete models. Blocks while folders are read.
+    #[must_use]
+    pub fn models(&self) -> Vec<CachedModel> {
+        let mut models = Vec::new();
+        for root in &self.ollama {
+            models.extend(
+                files(&root.join("manifests")).iter().filter_map(|it| of_manifest(root, it)),
+            );
+        }
+        for (roots, source) in
+            [(&self.lm_studio, "LM Studio's folder"), (&self.hub, "the Hugging Face cache")]
+        {
+            models.extend(
+                roots.iter().flat_map(|root| files(root)).filter_map(|path| of_file(path, source)),
+            );
+        }
+        models
+    }
+
+    /// Files that claim by their names to have this digest.
+    pub(super) fn blobs(&self, sha256: &Sha256) -> Vec<PathBuf> {
+        let ollama = self.ollama.iter().map(|root| root.join(format!("blobs/sha256-{sha256}")));
+        let repositories =
+            self.hub.iter().filter_map(|root| fs::read_dir(root).ok()).flatten().flatten();
+        let hub = repositories.take(FILES_MAX).map(|it| it.path().join(format!("blobs/{sha256}")));
+        ollama.chain(hub).filter(|path| path.is_file()).collect()
+    }
+}
+
+fn cached(
+    name: ModelName,
+    source: &'static str,
+    path: PathBuf,
+    projector: Option<PathBuf>,
+) -> Option<CachedModel> {
+    let sizes = model_files(&path)
+        .into_iter()
+        .chain(projector.clone())
+        .map(|it| Some(fs::metadata(it).ok()?.len()));
+    Some(CachedModel { bytes: sizes.sum::<Option<u64>>()?, name, source, path, projector })
+}
+
+fn of_file(path: PathBuf, source: &'static str) -> Option<CachedModel> {
+    let name = path.file_name()?.to_str().filter(|it| it.ends_with(".gguf"))?;
+    if is_projector(&path) || Shard::parse(name).is_some_and(|shard| shard.number > 1) {
+        return None;
+    }
+    // A folder holds one repository, so any projector in it is this model's.
+    let projector = Projector::all_in(path.parent()?).into_iter().next();
+    cached(ModelName::of_file(name).ok()?, source, path, projector)
+}
+
+/// The model of `manifests/HOST/OWNER/NAME/TAG`.
+fn of_manifest(root: &Path, path: &Path) -> Option<CachedModel> {
+    fs::metadata(path).ok().filter(|it| it.len() <= MANIFEST_BYTES_MAX)?;
+    let manifest: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
+    let layer = |kind: &str| {
+        let kind = format!("application/vnd.ollama.image.{kind}");
+        let layer = manifest["layers"].as_array()?.iter().find(|it| it["mediaType"] == kind)?;
+        let sha256 = Sha256::from_hex(layer["digest"].as_str()?.strip_prefix("sha256:")?).ok()?;
+        Some(root.join(format!("blobs/sha256-{sha256}")))
+    };
+    let mut segments = path.iter().rev().map(|it| it.to_str());
+    let (tag, name, owner) = (segments.next()??, segments.next()??, segments.next()??);
+    let owner = match (segments.next()??, owner) {
+        ("hf.co" | "huggingface.co", _) => format!("hf.co/{owner}/"),
+        (_, "library") => String::new(),
+        // Only the hub's names have slashes.
+        _ => format!("{owner}-"),
+    };
+    cached(
+        ModelName::parse(&format!("{owner}{name}:{tag}")).ok()?,
+        "Ollama's store",
+        layer("model")?,
+        layer("projector"),
+    )
+}
+
+/// The files below `root`, sorted.
+fn files(root: &Path) -> Vec<PathBuf> {
+    let (mut found, mut open, mut left) = (Vec::new(), vec![(root.to_owned(), 0)], FILES_MAX);
+    while let Some((folder, depth)) = open.pop() {
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(left) {
+            left -= 1;
+            // The hub's snapshots link to its blobs, and its data sets hold no models.
+            let is_skipped = entry
+                .file_name()
+                .to_str()
+                .is_some_and(|it| it == "blobs" || it.starts_with("datasets--"));
+            match entry.path() {
+                path if path.is_file() => found.push(path),
+                path if depth < DEPTH_MAX && !is_skipped => open.push((path, depth + 1)),
+                _ => {}
+            }
+        }
+    }
+    found.sort();
+    found
+}

@@ -1,0 +1,138 @@
+//! Runs the conversion from safetensors to GGUF in an engine process.
+
+use std::fs;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use bizra_domain::inference::memory::ModelMemory;
+use bizra_domain::model_store::hub::{Variant, choose};
+use bizra_domain::model_store::{Blob, PullProgress, PullStage};
+use bizra_engine::convert::{QUANTIZATIONS, architecture, is_weights};
+use bizra_engine::program::convert_command;
+use bizra_os::program::bound_to_this_thread;
+use serde_json::Value;
+
+use crate::models::index::Staged;
+use crate::models::{ModelStore, ModelStoreError, StopFlag, Tell};
+use crate::upstream::clip;
+
+/// Time between two looks at the output.
+const LOOK_PAUSE: Duration = Duration::from_millis(50);
+
+/// A conversion that was found to be possible.
+#[derive(Debug)]
+pub(super) struct Conversion {
+    title: String,
+    pub(super) quantization: String,
+    /// Estimated size of the result.
+    pub(super) bytes: u64,
+}
+
+/// The safetensors files of a folder, sorted.
+pub(super) fn weights_in(folder: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut paths: Vec<_> = entries
+        .filter(|it| it.file_name().to_str().is_some_and(is_weights))
+        .map(|it| it.path())
+        .collect();
+    paths.sort();
+    paths
+}
+
+impl Conversion {
+    /// Checks the side files in `folder`, and chooses a quantization for `weights`, which need not be there yet.
+    /// Encoders stay exact, since they are small; decoders get 8 bits, or fewer if those do not fit.
+    pub(super) fn plan(
+        folder: &Path,
+        title: &str,
+        tag: Option<&str>,
+        weights: &[Blob],
+        memory: ModelMemory,
+    ) -> Result<Self, ModelStoreError> {
+        let is_encoder =
+            architecture(folder).map_err(|reason| unconvertible(title, &reason))? == "bert";
+        if weights.is_empty() {
+            return Err(unconvertible(title, "it has no model.safetensors"));
+        }
+        let config = fs::read(folder.join("config.json")).unwrap_or_default();
+        let config: Value = serde_json::from_slice(&config).unwrap_or_default();
+        let is_half = ["torch_dtype", "dtype"]
+            .iter()
+            .any(|key| config[key].as_str().is_some_and(|it| it.ends_with("16")));
+        let count = weights.iter().map(|blob| blob.bytes as f64).sum::<f64>()
+            / if is_half { 2.0 } else { 4.0 };
+        let variant = |(name, bits): (&str, f64)| Variant {
+            quantization: name.to_owned(),
+            bytes: (count * bits / 8.0) as u64,
+            paths: Vec::new(),
+        };
+        let variants = QUANTIZATIONS.map(variant);
+        let chosen = choose(&variants, tag, &[if is_encoder { "F32" } else { "Q8_0" }], memory);
+        let chosen = chosen.map_err(|error| ModelStoreError::Repository {
+            name: title.to_owned(),
+            reason: error.to_string(),
+        })?;
+        Ok(Self {
+            title: title.to_owned(),
+            quantization: chosen.quantization.clone(),
+            bytes: chosen.bytes,
+        })
+    }
+
+    /// Converts the model in `folder`. Blocks until it is done or `stop` is set.
+    pub(super) fn run(
+        &self,
+        store: &ModelStore,
+        folder: &Path,
+        stop: &StopFlag,
+        tell: Tell<'_>,
+    ) -> Result<Staged, ModelStoreError> {
+        store.room(self.bytes)?;
+        let failed =
+            |reason: &dyn std::fmt::Display| unconvertible(&self.title, &reason.to_string());
+        let name = self.title.rsplit('/').next().unwrap_or_default();
+        store.stage_new(|part| {
+            let command = convert_command(folder, part.path(), &self.quantization, name)
+                .map_err(|it| failed(&it))?;
+            let mut command = bound_to_this_thread(command, "KILL");
+            let mut child = command
+                .stdin(Stdio::null())
+                .stderr(Stdio::piped())
+                .spawn()
+                .map_err(|it| failed(&it))?;
+            let status = loop {
+                if let Some(status) = child.try_wait().map_err(|it| failed(&it))? {
+                    break status;
+                }
+                if let Err(error) =
+                    if stop.is_set() { Err(ModelStoreError::Cancelled) } else { store.room(0) }
+                {
+                    let _ = child.kill().and_then(|()| child.wait());
+                    return Err(error);
+                }
+                let written = fs::metadata(part.path()).map_or(0, |file| file.len());
+                tell(PullProgress::of(PullStage::Converting, written.min(self.bytes), self.bytes));
+                std::thread::sleep(LOOK_PAUSE);
+            };
+            if !status.success() {
+                let mut errors = String::new();
+                let _ = child.stderr.take().map(|mut it| it.read_to_string(&mut errors));
+                let reason = errors.lines().find_map(|line| line.strip_prefix("error: "));
+                return Err(failed(
+                    &reason.map_or_else(|| format!("the converter ended with {status}"), clip),
+                ));
+            }
+            part.take_up(u64::MAX, stop, &|_| {})
+        })
+    }
+}
+
+fn unconvertible(title: &str, reason: &str) -> ModelStoreError {
+    let reason = format!(
+        "it cannot be converted to GGUF: {}. Pull a GGUF version instead; such repositories usually end in -GGUF",
+        clip(reason)
+    );
+    ModelStoreError::Repository { name: title.to_owned(), reason }
+}

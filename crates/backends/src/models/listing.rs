@@ -1,0 +1,152 @@
+//! Lists installed models, unfinished pulls, models in other programs' caches, and the catalogue.
+
+use std::fs;
+use std::path::PathBuf;
+
+use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
+use bizra_domain::model_store::index::ModelRecord;
+use bizra_domain::model_store::listing::ListedModel;
+use bizra_domain::model_store::{Blob, ModelName, Presence};
+use bizra_proof::digest::domain_separated_digest;
+use serde::{Deserialize, Serialize};
+
+use crate::models::{ModelStore, ModelStoreError, is_held};
+
+/// Entries of the folder of partial files that are looked at.
+const PARTIALS_MAX: usize = 4096;
+
+/// An unfinished pull, as its `.pull` file has it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PendingPull {
+    pub(super) name: ModelName,
+    pub(super) source: String,
+    pub(super) blobs: Vec<Blob>,
+}
+
+impl ModelStore {
+    /// The `.pull` file of a name.
+    pub(super) fn pending_path(&self, name: &ModelName) -> PathBuf {
+        let id = domain_separated_digest(name.as_str().to_ascii_lowercase().as_bytes());
+        self.partials().join(format!("{}.pull", id.to_hex()))
+    }
+
+    /// The partial files of a pull, then its `.pull` file.
+    pub(super) fn pending_paths(&self, pending: &PendingPull) -> Vec<PathBuf> {
+        pending
+            .blobs
+            .iter()
+            .map(|blob| self.partial(&blob.sha256))
+            .chain([self.pending_path(&pending.name)])
+            .collect()
+    }
+
+    pub(super) fn pending(&self) -> Vec<PendingPull> {
+        let paths = fs::read_dir(self.partials())
+            .into_iter()
+            .flatten()
+            .flatten()
+            .take(PARTIALS_MAX)
+            .map(|it| it.path());
+        let pulls = paths.filter(|path| path.extension().is_some_and(|it| it == "pull"));
+        pulls.filter_map(|path| serde_json::from_slice(&fs::read(path).ok()?).ok()).collect()
+    }
+
+    /// Bytes of `blobs` that earlier pulls have downloaded.
+    pub(super) fn bytes_here(&self, blobs: &[Blob]) -> u64 {
+        blobs
+            .iter()
+            .map(|blob| {
+                fs::metadata(self.partial(&blob.sha256))
+                    .map_or(0, |part| part.len().min(blob.bytes))
+            })
+            .sum()
+    }
+
+    /// Installed models by name, then unfinished pulls, cached models, and the rest of `catalogue`.
+    ///
+    /// # Errors
+    /// When the index cannot be read.
+    pub fn list(&self, catalogue: &ModelCatalogue) -> Result<Vec<ListedModel>, ModelStoreError> {
+        let index = self.index()?;
+        let mut listed: Vec<_> =
+            index.records().iter().map(|it| self.list_installed(it, catalogue)).collect();
+        let pending =
+            self.pending().into_iter().map(|PendingPull { name, source, blobs }| ListedModel {
+                bytes_here: self.bytes_here(&blobs),
+                bytes: blobs.iter().map(|blob| blob.bytes).sum(),
+                source,
+                ..blank(&name, Presence::Partial, catalogue.find(&name))
+            });
+        let cached = self.caches.models().into_iter().map(|it| ListedModel {
+            bytes: it.bytes,
+            bytes_here: it.bytes,
+            description: Some(format!("in {}; a pull links it without a copy", it.source)),
+            source: it.source.to_owned(),
+            ..blank(&it.name, Presence::Cached, None)
+        });
+        let offered = catalogue
+            .entries()
+            .iter()
+            .map(|entry| blank(&entry.name, Presence::Available, Some(entry)));
+        for model in pending.filter(|it| it.bytes_here > 0).chain(cached).chain(offered) {
+            if !listed.iter().any(|known| known.name.is_same(&model.name)) {
+                listed.push(model);
+            }
+        }
+        Ok(listed)
+    }
+
+    fn list_installed(&self, record: &ModelRecord, catalogue: &ModelCatalogue) -> ListedModel {
+        let presence = match self.is_whole(record) {
+            false => Presence::Missing,
+            true if record.damage.is_some() => Presence::Damaged,
+            true if is_held(&self.blob(&record.sha256)) => Presence::Loaded,
+            true => Presence::Installed,
+        };
+        // A name of the catalogue may have been given to another model.
+        let is_this = |entry: &&CatalogueEntry| match entry.pinned() {
+            Some(file) => file.sha256 == record.sha256,
+            None => {
+                entry.hub.as_ref().and_then(|name| Some(name.hub()?.repository))
+                    == record.repository()
+            }
+        };
+        ListedModel {
+            bytes: record.total_bytes(),
+            bytes_here: record
+                .blobs()
+                .map(|it| fs::metadata(self.blob(&it.sha256)).map_or(0, |file| file.len()))
+                .sum(),
+            sha256: Some(record.sha256),
+            converted_from: record.converted_from.iter().map(|blob| blob.sha256).collect(),
+            quantization: record.quantization.clone(),
+            parameters: Some(record.parameters),
+            context: record.context,
+            licence: record.licence.clone(),
+            source: record.source.clone(),
+            ..blank(&record.name, presence, catalogue.find(&record.name).filter(is_this))
+        }
+    }
+}
+
+/// A row with nothing but what the catalogue says.
+fn blank(name: &ModelName, presence: Presence, entry: Option<&CatalogueEntry>) -> ListedModel {
+    let pinned = entry.and_then(CatalogueEntry::pinned);
+    ListedModel {
+        name: name.clone(),
+        presence,
+        bytes: entry.map_or(0, CatalogueEntry::bytes),
+        bytes_here: 0,
+        sha256: pinned.map(|file| file.sha256),
+        converted_from: Vec::new(),
+        capabilities: entry.map(|it| it.capabilities.clone()).unwrap_or_default(),
+        tried: entry.map(|it| it.tried),
+        quantization: pinned.map(|file| file.quantization.clone()).unwrap_or_default(),
+        parameters: None,
+        context: entry.map_or(0, |it| it.context),
+        licence: entry.map(|it| it.licence.clone()),
+        memory_bytes: pinned.map(|file| file.memory_bytes),
+        description: entry.map(|it| it.description.clone()),
+        source: entry.map(CatalogueEntry::source).unwrap_or_default(),
+    }
+}

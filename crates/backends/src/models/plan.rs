@@ -1,0 +1,374 @@
+//! Resolves a model name to the files that a pull needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use bizra_domain::model_store::catalogue::{
+    CatalogueEntry, DownloadSource, ModelCatalogue, ModelFile,
+};
+use bizra_domain::model_store::hub::{HubReference, base_name, choose, gguf_variants, projector};
+use bizra_domain::model_store::index::{ModelRecord, clean};
+use bizra_domain::model_store::transfer::TransferError;
+use bizra_domain::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
+use bizra_engine::convert::{SIDE_FILE_BYTES_MAX, SIDE_FILES, is_weights};
+use bizra_proof::bytes::to_hex;
+use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::stream::BoxStream;
+use reqwest::Url;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::task::spawn_blocking;
+
+use crate::models::caches::CachedModel;
+use crate::models::hub::{Hub, below};
+use crate::models::{ModelStore, ModelStoreError};
+
+/// Size limit of a response of the hub's API, in bytes, and the pages of a listing that are read: 1,000 files each.
+const PAGE_BYTES_MAX: usize = 16 << 20;
+const PAGES_MAX: usize = 20;
+
+/// Other members of the federation as a source of models.
+pub trait Members: Debug + Send + Sync {
+    /// The name of a member that lets this node copy `name`, and its record of it. `from` names the only one to ask.
+    fn find<'m>(
+        &'m self,
+        name: &'m ModelName,
+        from: Option<&'m str>,
+    ) -> BoxFuture<'m, Result<(String, ModelRecord), String>>;
+
+    /// The name of a member that has the file, and its bytes from `offset` on. The stream ends early on any failure.
+    fn read(
+        &self,
+        sha256: Sha256,
+        offset: u64,
+    ) -> BoxFuture<'_, Option<(String, BoxStream<'static, Vec<u8>>)>>;
+}
+
+/// A file of a model.
+#[derive(Clone, Debug)]
+pub(super) struct PlannedFile {
+    pub(super) blob: Blob,
+    /// `None` if only this machine or a member can have it.
+    pub(super) url: Option<Url>,
+}
+
+/// Steps from the files of a plan to a model.
+#[derive(Clone, Debug)]
+pub(super) enum Method {
+    /// They are GGUF shards, and perhaps a projector at the end.
+    Gguf { has_projector: bool, converted_from: Vec<Blob> },
+    /// They are safetensors with these names, to be converted with the side files.
+    Convert {
+        repository: String,
+        tag: Option<String>,
+        names: Vec<String>,
+        side_files: Vec<(TreeEntry, Url)>,
+    },
+    /// There are none: the model is in another program's cache.
+    Link(CachedModel),
+}
+
+/// The files of a model and where they come from.
+#[derive(Clone, Debug)]
+pub struct PullPlan {
+    /// The name to install it under.
+    pub name: ModelName,
+    /// SPDX identifier or name of the licence, if the publisher states one.
+    pub licence: Option<String>,
+    pub(super) source: String,
+    pub(super) file_name: String,
+    pub(super) files: Vec<PlannedFile>,
+    pub(super) method: Method,
+}
+
+/// A file in the hub's listing.
+#[derive(Clone, Debug, Deserialize)]
+pub(super) struct TreeEntry {
+    pub(super) path: String,
+    #[serde(default)]
+    size: u64,
+    /// Git object id.
+    #[serde(default)]
+    oid: String,
+    /// Of large files: `oid` is their SHA-256.
+    #[serde(default)]
+    lfs: Value,
+}
+
+impl TreeEntry {
+    /// Whether `bytes` are this file.
+    pub(super) fn matches(&self, bytes: &[u8]) -> bool {
+        use sha1::Digest as _;
+        use sha2::Digest as _;
+        match self.lfs["oid"].as_str() {
+            Some(sha256) => to_hex(&sha2::Sha256::digest(bytes)) == sha256,
+            None => {
+                to_hex(
+                    &sha1::Sha1::new_with_prefix(format!("blob {}\0", bytes.len()))
+                        .chain_update(bytes)
+                        .finalize(),
+                ) == self.oid
+            }
+        }
+    }
+}
+
+impl PullPlan {
+    /// Bytes to download, unless some of the files are on this machine.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.blob.bytes).sum()
+    }
+
+    /// The plan for the file that a catalogue entry pins.
+    fn of_pinned(hub: &Hub, entry: &CatalogueEntry, file: &ModelFile) -> Self {
+        let DownloadSource::Hub { repository, revision } = &file.from;
+        let url = below(&hub.endpoint, &[repository, "resolve", revision, &file.path]);
+        Self {
+            name: entry.name.clone(),
+            licence: Some(entry.licence.clone()),
+            source: entry.source(),
+            file_name: base_name(&file.path).to_owned(),
+            files: vec![PlannedFile {
+                blob: Blob { sha256: file.sha256, bytes: file.bytes },
+                url: Some(url),
+            }],
+            method: Method::Gguf { has_projector: false, converted_from: Vec::new() },
+        }
+    }
+
+    fn of_record(name: &ModelName, record: ModelRecord) -> Self {
+        Self {
+            name: name.clone(),
+            files: record.blobs().map(|blob| PlannedFile { blob, url: None }).collect(),
+            licence: record.licence,
+            source: record.source,
+            file_name: record.file_name.unwrap_or_default(),
+            method: Method::Gguf {
+                has_projector: record.projector.is_some(),
+                converted_from: record.converted_from,
+            },
+        }
+    }
+
+    /// The plan to copy a model from a member, which is trusted to say what the name means.
+    ///
+    /// # Errors
+    /// When the member does not have it, or allows no copies.
+    pub async fn of_member(
+        hub: &Hub,
+        name: &ModelName,
+        from: &str,
+    ) -> Result<Self, ModelStoreError> {
+        let members = hub.members.as_ref().ok_or_else(|| {
+            ModelStoreError::Member(
+                "only a running node reaches members; start bizra-api".to_owned(),
+            )
+        })?;
+        let (member, record) =
+            members.find(name, Some(from)).await.map_err(ModelStoreError::Member)?;
+        if !record.is_valid() {
+            return Err(ModelStoreError::Member(format!(
+                "{member} sent an invalid description of {name}"
+            )));
+        }
+        Self { source: format!("copied from the member {member}"), ..Self::of_record(name, record) }
+            .checked()
+    }
+
+    /// Resolves `name`: on the hub, in other programs' caches, or in the catalogue.
+    ///
+    /// # Errors
+    /// When the name is unknown, the hub refuses or cannot be reached, or no quantization fits.
+    pub async fn resolve(
+        store: &ModelStore,
+        hub: &Hub,
+        catalogue: &ModelCatalogue,
+        name: &ModelName,
+    ) -> Result<Self, ModelStoreError> {
+        let entry = catalogue.find(name);
+        if let Some((entry, file)) = entry.and_then(|entry| Some((entry, entry.pinned()?))) {
+            return Ok(Self::of_pinned(hub, entry, file));
+        }
+        let (searched, wanted) = (store.clone(), name.clone());
+        let found = spawn_blocking(move || {
+            Ok::<_, ModelStoreError>((
+                searched.index()?.find(&wanted).cloned(),
+                searched.cached(&wanted),
+            ))
+        });
+        let (installed, cached) = found.await.map_err(|_| ModelStoreError::Panicked)??;
+        let reference = entry.and_then(|it| it.hub.as_ref()).unwrap_or(name).hub();
+        // Ollama's files of some architectures run only in Ollama, so the catalogue comes first where it can be reached.
+        match (reference, cached, installed) {
+            (Some(reference), ..) if !hub.is_offline() => {
+                Self::of_repository(store, hub, name, reference).await
+            }
+            (_, Some(cached), _) => Ok(Self {
+                name: name.clone(),
+                licence: None,
+                source: cached.source.to_owned(),
+                file_name: String::new(),
+                files: Vec::new(),
+                method: Method::Link(cached),
+            }),
+            (_, _, Some(record)) => Ok(Self::of_record(name, record)),
+            (Some(_), ..) => Err(ModelStoreError::Offline(name.clone())),
+            // A member is trusted to say what a name means only when it is named.
+            (None, ..) => Err(
+                match OptionFuture::from(hub.members.as_ref().map(|it| it.find(name, None))).await {
+                    Some(Ok((member, _))) => ModelStoreError::Member(format!(
+                        "only a member has {name}; to trust its files: bizra models pull {name} --from {member}"
+                    )),
+                    _ => store.unknown(name.as_str(), catalogue),
+                },
+            ),
+        }
+    }
+
+    async fn of_repository(
+        store: &ModelStore,
+        hub: &Hub,
+        name: &ModelName,
+        reference: HubReference<'_>,
+    ) -> Result<Self, ModelStoreError> {
+        let HubReference { repository, tag } = reference;
+        let fail =
+            |reason: String| ModelStoreError::Repository { name: reference.to_string(), reason };
+        let listing =
+            list(hub, repository).await.map_err(|error| explain(error, hub, repository))?;
+        let Listing { revision, licence, entries } = &listing;
+        let url = |path: &str| below(&hub.endpoint, &[repository, "resolve", revision, path]);
+        let planned = |path: &str| {
+            let entry = &entries[path];
+            match entry.lfs["oid"].as_str().map(Sha256::from_hex) {
+                Some(Ok(sha256)) => Ok(PlannedFile {
+                    blob: Blob { sha256, bytes: entry.size },
+                    url: Some(url(path)),
+                }),
+                // The hub masks the digests of a gated repository.
+                Some(Err(_)) => {
+                    Err(explain(TransferError::TokenMissing(403).into(), hub, repository))
+                }
+                None => Err(fail(format!("the hub has no SHA-256 of {}", clean(path)))),
+            }
+        };
+        let sizes: BTreeMap<&str, u64> =
+            entries.values().map(|it| (it.path.as_str(), it.size)).collect();
+        let variants = gguf_variants(&sizes);
+        let weights: Vec<&str> = sizes.keys().copied().filter(|path| is_weights(path)).collect();
+        let (paths, method) = if !variants.is_empty() {
+            let store = store.clone();
+            let memory = spawn_blocking(move || store.memory())
+                .await
+                .map_err(|_| ModelStoreError::Panicked)?;
+            let chosen = choose(&variants, tag, &[], memory)
+                .map_err(|error| fail(clean(&error.to_string())))?;
+            let projector = projector(&sizes);
+            let method =
+                Method::Gguf { has_projector: projector.is_some(), converted_from: Vec::new() };
+            (chosen.paths.iter().map(String::as_str).chain(projector).collect(), method)
+        } else if !weights.is_empty() && sizes.contains_key("config.json") {
+            let side_files = SIDE_FILES
+                .iter()
+                .filter_map(|path| entries.get(*path))
+                .filter(|it| it.size <= SIDE_FILE_BYTES_MAX);
+            let method = Method::Convert {
+                repository: format!("hf.co/{repository}"),
+                tag: tag.map(str::to_owned),
+                names: weights.iter().map(|it| (*it).to_owned()).collect(),
+                side_files: side_files.map(|it| (it.clone(), url(&it.path))).collect(),
+            };
+            (weights, method)
+        } else {
+            return Err(fail(
+                "it has neither a GGUF model nor model.safetensors with config.json".to_owned(),
+            ));
+        };
+        Self {
+            name: name.clone(),
+            licence: licence.clone(),
+            source: format!("{repository}@{revision}/{}", paths[0]),
+            file_name: base_name(paths[0]).to_owned(),
+            files: paths.iter().map(|path| planned(path)).collect::<Result<_, _>>()?,
+            method,
+        }
+        .checked()
+    }
+
+    /// A file that occurred twice would wait for its own lock.
+    fn checked(self) -> Result<Self, ModelStoreError> {
+        let valid = self.files.iter().filter(|file| (1..=BYTES_MAX).contains(&file.blob.bytes));
+        let distinct: BTreeSet<_> = valid.map(|file| file.blob.sha256).collect();
+        if distinct.len() == self.files.len() && distinct.len() <= SHARDS_MAX {
+            return Ok(self);
+        }
+        let reason = "its files are empty, too large, too many or listed twice".to_owned();
+        Err(ModelStoreError::Repository { name: self.name.to_string(), reason })
+    }
+}
+
+impl ModelStore {
+    /// The model of this name in another program's cache. Blocks while folders are read.
+    pub fn cached(&self, name: &ModelName) -> Option<CachedModel> {
+        self.caches.models().into_iter().find(|it| it.name.is_same(name))
+    }
+}
+
+/// The latest revision of a repository.
+struct Listing {
+    /// Commit id, 40 hex digits.
+    revision: String,
+    licence: Option<String>,
+    entries: BTreeMap<String, TreeEntry>,
+}
+
+async fn list(hub: &Hub, repository: &str) -> Result<Listing, ModelStoreError> {
+    let invalid =
+        || ModelStoreError::Address(format!("{} does not answer as a model hub does", hub.host()));
+    async fn page<T: DeserializeOwned>(
+        hub: &Hub,
+        url: &Url,
+    ) -> Result<Option<(T, Option<Url>)>, ModelStoreError> {
+        let (bytes, next) = hub.read(url, PAGE_BYTES_MAX).await?;
+        Ok(serde_json::from_slice(&bytes).ok().map(|page| (page, next)))
+    }
+    let (info, _): (Value, _) =
+        page(hub, &below(&hub.endpoint, &["api/models", repository, "revision/main"]))
+            .await?
+            .ok_or_else(invalid)?;
+    let is_commit =
+        |sha: &&str| sha.len() == 40 && sha.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let revision = info["sha"].as_str().filter(is_commit).ok_or_else(invalid)?.to_owned();
+    let card = &info["cardData"];
+    let licence = card["license_name"].as_str().or(card["license"].as_str()).map(clean);
+    let mut url = below(&hub.endpoint, &["api/models", repository, "tree", &revision]);
+    url.set_query(Some("recursive=true"));
+    let mut entries = BTreeMap::new();
+    for _ in 0..PAGES_MAX {
+        let (listed, next): (Vec<TreeEntry>, _) = page(hub, &url).await?.ok_or_else(invalid)?;
+        entries.extend(listed.into_iter().map(|entry| (entry.path.clone(), entry)));
+        let Some(next) = next else { break };
+        url = next;
+    }
+    Ok(Listing { revision, licence, entries })
+}
+
+/// Adds advice to a refusal of the hub, which answers alike for repositories that are gated, private or absent.
+pub(super) fn explain(error: ModelStoreError, hub: &Hub, repository: &str) -> ModelStoreError {
+    let page = below(&hub.endpoint, &[repository]);
+    let reason = match error {
+        ModelStoreError::Refused(TransferError::TokenMissing(status)) => format!(
+            "the hub refuses (HTTP {status}), so it is gated, private or misspelled. Open {page}, accept the licence if it asks, and set HF_TOKEN to a token from your account's settings"
+        ),
+        ModelStoreError::Refused(TransferError::TokenRefused(status)) => format!(
+            "the hub refuses this HF_TOKEN (HTTP {status}). Open {page} with the token's account and accept the licence; check also the name, and that the token may read gated repositories"
+        ),
+        ModelStoreError::Refused(TransferError::Absent(status)) => {
+            format!("the hub has no such repository or file (HTTP {status}); check {page}")
+        }
+        error => return error,
+    };
+    ModelStoreError::Repository { name: format!("hf.co/{repository}"), reason }
+}

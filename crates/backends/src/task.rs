@@ -1,0 +1,65 @@
+//! Embeddings and rerank on model servers, in batches.
+
+use bizra_domain::inference::answer::{AnswerEnd, ServerError};
+use bizra_domain::inference::task::{Task, Vector};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// Inputs in one request, so that the response stays within `ANSWER_BYTES_MAX` at 8,192 dimensions.
+const BATCH_INPUTS: usize = 64;
+
+/// Runs `send` for each batch and joins the results. `send` returns the response and whether it truncated an input.
+///
+/// Reads the responses of OpenAI's `/embeddings`, Cohere's `/rerank` and Ollama's `/api/embed`.
+pub(crate) async fn in_batches<'t, F>(
+    task: &'t Task,
+    send: impl Fn(&'t [String]) -> F,
+) -> Result<AnswerEnd, ServerError>
+where
+    F: Future<Output = Result<(Value, bool), ServerError>>,
+{
+    let (mut vectors, mut tokens, mut is_truncated) = (Vec::new(), Some(0_usize), false);
+    for inputs in task.inputs.chunks(BATCH_INPUTS) {
+        let (response, was_cut) = send(inputs).await?;
+        let counts = [
+            &response["usage"]["prompt_tokens"],
+            &response["usage"]["total_tokens"],
+            &response["prompt_eval_count"],
+        ];
+        let count = counts
+            .into_iter()
+            .find_map(Value::as_u64)
+            .and_then(|count| usize::try_from(count).ok());
+        tokens = tokens.zip(count).map(|(before, more)| before.saturating_add(more));
+        is_truncated |= was_cut;
+        let read = read(&response).filter(|read| read.len() == inputs.len());
+        vectors.extend(
+            read.ok_or_else(|| {
+                ServerError::Unreadable("not one result for each input".to_owned())
+            })?,
+        );
+    }
+    task.check(&vectors).map_err(ServerError::Unreadable)?;
+    if task.query.is_none() {
+        vectors = vectors.into_iter().map(Vector::normalized).collect();
+    }
+    Ok(AnswerEnd::of_task(vectors, tokens, is_truncated))
+}
+
+/// The results of a response in the order of the inputs.
+fn read(response: &Value) -> Option<Vec<Vector>> {
+    let numbers = |value: &Value| Vec::deserialize(value).ok().map(Vector);
+    if let Some(rows) = response["embeddings"].as_array() {
+        return rows.iter().map(numbers).collect();
+    }
+    let rows = response["data"].as_array().or(response["results"].as_array())?;
+    let mut ordered = vec![None; rows.len()];
+    for (position, row) in rows.iter().enumerate() {
+        let score = row["relevance_score"].as_f64().or(row["score"].as_f64());
+        let index =
+            row["index"].as_u64().map_or(Some(position), |index| usize::try_from(index).ok())?;
+        *ordered.get_mut(index)? =
+            score.map(|score| Vector(vec![score as f32])).or_else(|| numbers(&row["embedding"]));
+    }
+    ordered.into_iter().collect()
+}

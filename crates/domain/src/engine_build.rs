@@ -1,0 +1,173 @@
+//! The choice among llama.cpp's builds, and its list of devices.
+
+use crate::hardware::Gpu;
+
+/// A build of llama.cpp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Build {
+    /// The release for Apple silicon.
+    Metal,
+    /// The release for NVIDIA GPUs, with the CUDA runtime.
+    Cuda,
+    /// The release for AMD GPUs, which needs ROCm on the machine.
+    Rocm,
+    /// The release for any GPU with a Vulkan driver.
+    Vulkan,
+    /// The release without GPU support.
+    Cpu,
+    /// conda-forge's package, whose solver picks CUDA, Vulkan or Metal.
+    CondaForge,
+}
+
+impl Build {
+    /// All builds.
+    pub const ALL: [Self; 6] =
+        [Self::Metal, Self::Cuda, Self::Rocm, Self::Vulkan, Self::Cpu, Self::CondaForge];
+
+    /// Name on the command line.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Metal => "metal",
+            Self::Cuda => "cuda",
+            Self::Rocm => "rocm",
+            Self::Vulkan => "vulkan",
+            Self::Cpu => "cpu",
+            Self::CondaForge => "conda-forge",
+        }
+    }
+
+    /// Whether the build is of no use unless it finds a GPU.
+    pub const fn needs_gpu(self) -> bool {
+        matches!(self, Self::Cuda | Self::Rocm | Self::Vulkan)
+    }
+
+    /// The builds to try, best first. `os` and `arch` are as in [`std::env::consts`].
+    pub fn candidates(os: &str, arch: &str, gpus: &[Gpu], has_rocm: bool) -> Vec<Self> {
+        let has = |maker: &str| gpus.iter().any(|gpu| gpu.name.contains(maker));
+        // NVIDIA's driver gives product names, which need not name the maker.
+        let has_nvidia = gpus.iter().any(|gpu| !["AMD", "Intel"].contains(&gpu.name.as_str()));
+        let wanted = [
+            (Self::Metal, os == "macos" && arch == "aarch64"),
+            (Self::Cuda, has_nvidia),
+            (Self::Rocm, has("AMD") && has_rocm),
+            (Self::Vulkan, !gpus.is_empty()),
+            // With a GPU whose releases do not start, conda-forge's build is better: it brings its own libraries.
+            (Self::CondaForge, has_nvidia),
+            (Self::Cpu, true),
+            (Self::CondaForge, !has_nvidia),
+        ];
+        wanted.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(build, _)| build).collect()
+    }
+
+    /// The archives of this build among the `assets` of release `tag`; empty if it has none. Of several CUDA or ROCm
+    /// versions the oldest is taken, which runs with the most drivers.
+    pub fn assets<'a>(self, os: &str, arch: &str, tag: &str, assets: &[&'a str]) -> Vec<&'a str> {
+        let system = if os == "macos" { "macos" } else { "ubuntu" };
+        let arch = match arch {
+            "x86_64" => "x64",
+            "aarch64" => "arm64",
+            other => other,
+        };
+        let (prefix, suffix) = (format!("llama-{tag}-bin-{system}"), format!("-{arch}.tar.gz"));
+        let version = |name: &str| -> Option<Vec<u32>> {
+            let variant = name.strip_prefix(&prefix)?.strip_suffix(&suffix)?;
+            match self {
+                Self::Metal => (variant.is_empty() && os == "macos").then(Vec::new),
+                Self::Cpu => variant.is_empty().then(Vec::new),
+                Self::Vulkan => (variant == "-vulkan").then(Vec::new),
+                Self::Cuda | Self::Rocm => variant
+                    .strip_prefix(&format!("-{}-", self.as_str()))?
+                    .split('.')
+                    .map(|it| it.parse().ok())
+                    .collect(),
+                Self::CondaForge => None,
+            }
+        };
+        let Some((_, main)) = assets.iter().filter_map(|name| Some((version(name)?, *name))).min()
+        else {
+            return Vec::new();
+        };
+        let runtime = assets.iter().find(|name| name.strip_prefix("cudart-") == Some(main));
+        [main].into_iter().chain(runtime.copied()).collect()
+    }
+}
+
+/// The GPUs in the output of `llama-server --list-devices`, whose lines are `  NAME: TEXT (TOTAL MiB, FREE MiB free)`.
+pub fn devices(output: &str) -> Vec<Gpu> {
+    let device = |line: &str| {
+        let (name, memory) =
+            line.split_once(": ")?.1.strip_suffix(" MiB free)")?.rsplit_once(" (")?;
+        let total: u64 = memory.split_once(" MiB")?.0.parse().ok()?;
+        // BLAS libraries are listed too, without memory.
+        (total > 0)
+            .then(|| Gpu { name: name.to_owned(), memory: Some(total.saturating_mul(1 << 20)) })
+    };
+    output
+        .lines()
+        .skip_while(|line| !line.starts_with("Available devices"))
+        .filter_map(device)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gpu_decides_the_order_of_builds() {
+        use Build::*;
+        let of = |os, arch, name: &str, has_rocm| {
+            let gpus = Vec::from_iter(
+                (!name.is_empty()).then(|| Gpu { name: name.to_owned(), memory: None }),
+            );
+            Build::candidates(os, arch, &gpus, has_rocm)
+        };
+        assert_eq!(of("linux", "x86_64", "Tesla T4", false), [Cuda, Vulkan, CondaForge, Cpu]);
+        assert_eq!(of("linux", "x86_64", "AMD", true), [Rocm, Vulkan, Cpu, CondaForge]);
+        assert_eq!(of("linux", "x86_64", "AMD", false), [Vulkan, Cpu, CondaForge]);
+        assert_eq!(of("linux", "aarch64", "", false), [Cpu, CondaForge]);
+        assert_eq!(of("macos", "aarch64", "", false), [Metal, Cpu, CondaForge]);
+    }
+
+    #[test]
+    fn each_build_finds_its_archives() {
+        let variants = [
+            "macos-arm64",
+            "ubuntu-x64",
+            "ubuntu-arm64",
+            "ubuntu-vulkan-x64",
+            "ubuntu-rocm-7.2-x64",
+            "ubuntu-cuda-13.4-x64",
+            "ubuntu-cuda-12.8-x64",
+            "ubuntu-openvino-2026.2-x64",
+        ];
+        let mut names = variants.map(|it| format!("llama-b1-bin-{it}.tar.gz")).to_vec();
+        names.push(format!("cudart-{}", names[6]));
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        for (build, os, arch, expected) in [
+            (Build::Metal, "macos", "aarch64", &[0][..]),
+            (Build::Metal, "linux", "x86_64", &[]),
+            (Build::Cpu, "linux", "x86_64", &[1]),
+            (Build::Cpu, "linux", "aarch64", &[2]),
+            (Build::Vulkan, "linux", "x86_64", &[3]),
+            (Build::Rocm, "linux", "x86_64", &[4]),
+            (Build::Cuda, "linux", "x86_64", &[6, 8]),
+            (Build::Cuda, "linux", "aarch64", &[]),
+        ] {
+            assert_eq!(
+                build.assets(os, arch, "b1", &names),
+                expected.iter().map(|at| names[*at]).collect::<Vec<_>>(),
+                "{build:?} {os}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_devices_with_memory_are_gpus() {
+        let output = "init: found 1 (2 MiB, 1 MiB free)\nAvailable devices:\n  Vulkan0: Radeon (RADV) (16384 MiB, 900 MiB free)\n  BLAS: MKL (0 MiB, 0 MiB free)\n";
+        assert_eq!(
+            devices(output),
+            [Gpu { name: "Radeon (RADV)".to_owned(), memory: Some(16 << 30) }]
+        );
+    }
+}

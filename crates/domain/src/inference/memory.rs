@@ -1,0 +1,115 @@
+//! Fits a model and its KV cache to main and GPU memory.
+
+/// Least context that is chosen, in tokens: less would be of no use.
+pub const CONTEXT_MIN: usize = 4096;
+
+/// Most context that is chosen, in tokens: what coding agents fill.
+pub const CONTEXT_MAX: usize = 64 << 10;
+
+/// GPU memory that llama.cpp's `--fit` leaves free, in bytes.
+const GPU_MARGIN_BYTES: u64 = 1 << 30;
+
+/// Memory for all loaded models together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ModelMemory {
+    /// Bytes of main memory.
+    pub ram_bytes: u64,
+    /// Bytes on all GPUs that the engine uses; 0 without any.
+    pub gpu_bytes: u64,
+    /// Whether the GPU's memory is a part of main memory.
+    pub is_unified: bool,
+}
+
+impl ModelMemory {
+    /// The memory of this machine, which is unified on Apple silicon.
+    pub fn new(ram_bytes: u64, gpu_bytes: u64) -> Self {
+        Self {
+            ram_bytes,
+            gpu_bytes,
+            is_unified: cfg!(all(target_os = "macos", target_arch = "aarch64")),
+        }
+    }
+
+    /// Main and GPU memory together.
+    pub fn total_bytes(self) -> u64 {
+        self.ram_bytes.saturating_add(if self.is_unified { 0 } else { self.gpu_bytes })
+    }
+
+    /// GPU memory for weights and KV cache. A tenth is left for compute buffers and a small second model.
+    fn gpu_room(self) -> u64 {
+        (self.gpu_bytes / 10 * 9).saturating_sub(GPU_MARGIN_BYTES)
+    }
+
+    /// Context length for a model that was trained for `trained` tokens, each of which takes `token_bytes` of KV cache.
+    ///
+    /// Weights that fit the GPU stay there whole, and the cache gets the rest. Otherwise the cache gets up to a quarter
+    /// of the memory that it is in, and llama.cpp offloads the layers that still fit.
+    pub fn context_tokens(self, weights_bytes: u64, token_bytes: u64, trained: usize) -> usize {
+        let room = match self.gpu_room().checked_sub(weights_bytes) {
+            Some(left) => left,
+            None if self.gpu_room() > 0 => self.gpu_room() / 4,
+            None => self.ram_bytes.saturating_sub(weights_bytes).min(self.ram_bytes / 4),
+        };
+        let tokens = usize::try_from(room / token_bytes.max(1)).unwrap_or(usize::MAX);
+        // llama.cpp rounds up to this.
+        trained.min((tokens / 256 * 256).clamp(CONTEXT_MIN, CONTEXT_MAX))
+    }
+
+    /// Bytes on the GPU of a model that takes `bytes` in all.
+    pub fn gpu_share(self, bytes: u64) -> u64 {
+        bytes.min(self.gpu_bytes.saturating_sub(GPU_MARGIN_BYTES))
+    }
+
+    /// The part of `ram_bytes` that a model of `bytes` is charged, so that one budget covers both kinds of memory: models
+    /// that do not fit the GPU together take turns there instead of spilling to the CPU.
+    pub fn charged_bytes(self, bytes: u64) -> u64 {
+        if self.is_unified {
+            return bytes;
+        }
+        let on_gpu = self.gpu_share(bytes);
+        let share =
+            u128::from(self.ram_bytes) * u128::from(on_gpu) / u128::from(self.gpu_bytes.max(1));
+        u64::try_from(share).unwrap_or(u64::MAX).max(bytes - on_gpu)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+    const TOKEN_BYTES: u64 = 256 << 10;
+    const GPU: ModelMemory =
+        ModelMemory { ram_bytes: 12 * GIB, gpu_bytes: 24 * GIB, is_unified: false };
+
+    #[test]
+    fn the_context_takes_what_the_weights_leave() {
+        let cpu = ModelMemory { gpu_bytes: 0, ..GPU };
+        for (memory, weights, trained, expected) in [
+            (GPU, 17, 1 << 18, 14_592),
+            (GPU, 2, 1 << 18, CONTEXT_MAX),
+            (GPU, 2, 2048, 2048),
+            (GPU, 30, 1 << 18, 20_992),
+            (cpu, 2, 1 << 18, 12_288),
+            (cpu, 12, 1 << 18, CONTEXT_MIN),
+        ] {
+            assert_eq!(
+                memory.context_tokens(weights * GIB, TOKEN_BYTES, trained),
+                expected,
+                "{weights} GiB"
+            );
+        }
+    }
+
+    #[test]
+    fn models_share_the_gpu_only_if_they_fit_together() {
+        let fit = |sizes: &[u64]| {
+            sizes.iter().map(|it| GPU.charged_bytes(it * GIB)).sum::<u64>() <= GPU.ram_bytes
+        };
+        assert!(fit(&[20, 2]) && fit(&[34]));
+        assert!(!fit(&[15, 15]) && !fit(&[36]));
+        assert_eq!(ModelMemory { gpu_bytes: 0, ..GPU }.charged_bytes(5), 5);
+        let unified = ModelMemory { is_unified: true, ..GPU };
+        assert_eq!((unified.total_bytes(), unified.charged_bytes(GIB)), (GPU.ram_bytes, GIB));
+    }
+}

@@ -1,0 +1,126 @@
+//! Tasks whose result is numbers and not text: embeddings and rerank.
+//!
+//! A task travels as the JSON prompt of an [`InferenceRequest`], so routing, limits, charging and proofs treat it like
+//! any other request. Its result is one [`Vector`] per input. A new task needs a variant here, a [`Form`], an endpoint,
+//! and support in the backends that can compute it.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::inference::InferenceRequest;
+use crate::inference::conversation::Form;
+use crate::inference::request::RawRequest;
+
+/// Most inputs or documents in one request; OpenAI's limit for embeddings.
+pub const INPUTS_MAX: usize = 2048;
+
+/// Most bytes of a query times the number of its documents, since it is read again with each.
+pub const QUERY_BYTES_MAX: usize = 4 << 20;
+
+/// Most numbers in a vector. The widest published models have 8,192.
+pub const DIMENSIONS_MAX: usize = 16_384;
+
+/// Work for an embedding or rerank model.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Task {
+    /// The query that each input is scored against; `None` asks for embeddings.
+    pub query: Option<String>,
+    /// Texts to embed, or documents to score: 1 to [`INPUTS_MAX`].
+    pub inputs: Vec<String>,
+    /// Whether an input longer than the model's context is cut. Otherwise it is an error.
+    pub truncate: bool,
+}
+
+impl Task {
+    /// The task of a request; `None` if the request generates text or its prompt is no valid task.
+    pub fn of(request: &InferenceRequest) -> Option<Self> {
+        Self::parse(request.form, &request.prompt)
+    }
+
+    pub(super) fn parse(form: Form, prompt: &str) -> Option<Self> {
+        let task: Self = form.is_task().then(|| serde_json::from_str(prompt).ok())??;
+        let query_bytes =
+            task.query.as_ref().map_or(0, String::len).saturating_mul(task.inputs.len());
+        let is_bounded =
+            (1..=INPUTS_MAX).contains(&task.inputs.len()) && query_bytes <= QUERY_BYTES_MAX;
+        (task.form() == form && is_bounded).then_some(task)
+    }
+
+    /// [`Form::Embedding`] or [`Form::Rerank`].
+    pub fn form(&self) -> Form {
+        if self.query.is_some() { Form::Rerank } else { Form::Embedding }
+    }
+
+    /// The request that carries this task.
+    pub fn to_request(&self) -> RawRequest {
+        let prompt = serde_json::to_string(self).unwrap_or_default();
+        RawRequest { prompt, form: self.form(), max_tokens: Some(1), ..RawRequest::default() }
+    }
+
+    /// Checks a backend's result: one finite vector per input, all of one width, which is 1 for rerank.
+    ///
+    /// # Errors
+    /// The first violation.
+    pub fn check(&self, vectors: &[Vector]) -> Result<(), String> {
+        if vectors.len() != self.inputs.len() {
+            return Err(format!("{} results for {} inputs", vectors.len(), self.inputs.len()));
+        }
+        let width_max = if self.query.is_some() { 1 } else { DIMENSIONS_MAX };
+        let width = vectors.first().map_or(1, |vector| vector.0.len());
+        if !(1..=width_max).contains(&width) || vectors.iter().any(|it| it.0.len() != width) {
+            return Err("vectors of different or impossible widths".to_owned());
+        }
+        if vectors.iter().flat_map(|vector| &vector.0).any(|number| !number.is_finite()) {
+            return Err("a result that is not finite".to_owned());
+        }
+        Ok(())
+    }
+}
+
+/// An embedding, or a rerank score as a vector of width 1. Serialized as [`Vector::to_base64`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Vector(pub Vec<f32>);
+
+impl Vector {
+    /// Little-endian `f32` values in standard base64, as OpenAI's `encoding_format: base64`.
+    pub fn to_base64(&self) -> String {
+        BASE64_STANDARD.encode(self.bytes().collect::<Vec<_>>())
+    }
+
+    /// Scaled to an L2 norm of 1. A zero vector stays as it is.
+    #[must_use]
+    pub fn normalized(mut self) -> Self {
+        let norm = self.0.iter().map(|it| f64::from(*it).powi(2)).sum::<f64>().sqrt();
+        if norm > 0.0 {
+            self.0.iter_mut().for_each(|it| *it = (f64::from(*it) / norm) as f32);
+        }
+        self
+    }
+
+    fn bytes(&self) -> impl Iterator<Item = u8> {
+        self.0.iter().flat_map(|number| number.to_le_bytes())
+    }
+}
+
+impl Serialize for Vector {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.to_base64())
+    }
+}
+
+impl<'de> Deserialize<'de> for Vector {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = BASE64_STANDARD.decode(String::deserialize(deserializer)?);
+        let bytes = bytes.map_err(serde::de::Error::custom)?;
+        Ok(Self(bytes.as_chunks().0.iter().copied().map(f32::from_le_bytes).collect()))
+    }
+}
+
+/// The `vectors_hash` of a proof: the domain-separated digest of `inference-vectors-v1:` and all values as
+/// little-endian `f32`, in the order of the inputs.
+pub fn vectors_digest(vectors: &[Vector]) -> Digest {
+    let mut bytes = b"inference-vectors-v1:".to_vec();
+    vectors.iter().for_each(|vector| bytes.extend(vector.bytes()));
+    domain_separated_digest(&bytes)
+}

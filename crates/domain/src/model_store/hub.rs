@@ -1,0 +1,279 @@
+//! Names on the Hugging Face hub, and the choice of files from a repository.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::inference::memory::ModelMemory;
+use crate::model_store::{Shard, file_stem};
+
+/// Characters of an owner, a repository or a tag; the hub's own limit.
+const PART_CHARS_MAX: usize = 96;
+
+/// Quantizations in order of preference: four bits lose little, and are the default of Ollama and llama.cpp.
+const PREFERRED: [&str; 14] = [
+    "Q4_K_M", "Q4_K_XL", "MXFP4", "Q4_K_S", "Q4_0", "IQ4_XS", "IQ4_NL", "Q4_1", "Q5_K_M", "Q5_K_S",
+    "Q6_K", "Q8_0", "F16", "BF16",
+];
+
+/// Words in the names of GGUF files that accompany a model: importance matrices and draft models.
+const COMPANIONS: [&str; 4] = ["imatrix", "mtp-", "eagle3-", "dflash-"];
+
+/// `hf.co/OWNER/REPO[:QUANT]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HubReference<'n> {
+    /// `OWNER/REPO`.
+    pub repository: &'n str,
+    /// A quantization, or the name of a file.
+    pub tag: Option<&'n str>,
+}
+
+impl<'n> HubReference<'n> {
+    /// Parses a name, which may also be the address of the repository's page.
+    pub fn parse(text: &'n str) -> Option<Self> {
+        let (host, rest) = text.strip_prefix("https://").unwrap_or(text).split_once('/')?;
+        let (repository, tag) =
+            rest.split_once(':').map_or((rest, None), |(it, tag)| (it, Some(tag)));
+        let (owner, name) = repository.split_once('/')?;
+        let is_part = |part: &str| {
+            part.len() <= PART_CHARS_MAX
+                && part.starts_with(|c: char| c.is_ascii_alphanumeric())
+                && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        };
+        let is_hub =
+            ["hf.co", "huggingface.co"].iter().any(|known| host.eq_ignore_ascii_case(known));
+        (is_hub && [owner, name].into_iter().chain(tag).all(is_part))
+            .then_some(Self { repository, tag })
+    }
+}
+
+impl fmt::Display for HubReference<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "hf.co/{}", self.repository)?;
+        self.tag.map_or(Ok(()), |tag| write!(f, ":{tag}"))
+    }
+}
+
+/// One quantization of a model.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Variant {
+    /// Upper case, such as `Q4_K_M`; the file's name if that has none.
+    pub quantization: String,
+    /// Size of all shards.
+    pub bytes: u64,
+    /// Paths of the shards, in order.
+    pub paths: Vec<String>,
+}
+
+/// The reason why no variant can be chosen.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChoiceError {
+    /// The tag names none.
+    #[error("it has no quantization {tag}; there are: {}", known.join(", "))]
+    UnknownTag {
+        /// The tag.
+        tag: String,
+        /// The quantizations that exist.
+        known: Vec<String>,
+    },
+    /// None fits.
+    #[error("its smallest quantization has {} MB, and this machine has {} MB for models; choose a smaller model, or add :{smallest} to the name to pull it anyway", bytes / 1_000_000, memory_bytes / 1_000_000)]
+    TooLarge {
+        /// The smallest quantization.
+        smallest: String,
+        /// Its size.
+        bytes: u64,
+        /// Main and GPU memory together.
+        memory_bytes: u64,
+    },
+}
+
+/// Whether the file of this name is a vision projector.
+pub fn is_projector(name: &str) -> bool {
+    name.to_ascii_lowercase().contains("mmproj")
+}
+
+/// The last segment of a path in a repository.
+pub fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
+}
+
+/// The quantization in a file's name, in upper case.
+pub fn quantization_of(path: &str) -> Option<String> {
+    let stem = file_stem(base_name(path)).to_ascii_uppercase();
+    let begins = |rest: &str| {
+        let digits = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "NVFP"]
+            .iter()
+            .filter_map(|it| rest.strip_prefix(it));
+        digits.into_iter().any(|digits| digits.starts_with(|c: char| c.is_ascii_digit()))
+    };
+    let starts = stem.match_indices(['-', '.', '_']).map(|(at, _)| at + 1).rev().chain([0]);
+    let rest = starts.map(|at| &stem[at..]).find(|rest| begins(rest))?;
+    rest.split(['-', '.']).next().map(str::to_owned)
+}
+
+/// The complete GGUF models among `files`, given as path and size, smallest first.
+pub fn gguf_variants(files: &BTreeMap<&str, u64>) -> Vec<Variant> {
+    let variant = |path: &&str| {
+        let name = base_name(path).to_ascii_lowercase();
+        let is_companion = is_projector(&name)
+            || file_stem(&name).ends_with(COMPANIONS[0]) && quantization_of(path).is_none()
+            || COMPANIONS.iter().any(|word| name.starts_with(word));
+        if is_companion || !name.ends_with(".gguf") {
+            return None;
+        }
+        let paths: Vec<String> = match Shard::parse(path) {
+            Some(shard) if shard.number > 1 => return None,
+            Some(shard) => shard.names().collect(),
+            None => vec![(*path).to_owned()],
+        };
+        let bytes = paths
+            .iter()
+            .try_fold(0_u64, |sum, path| sum.checked_add(*files.get(path.as_str())?))?;
+        let quantization =
+            quantization_of(path).unwrap_or_else(|| file_stem(base_name(path)).to_owned());
+        Some(Variant { quantization, bytes, paths })
+    };
+    let mut variants: Vec<_> = files.keys().filter_map(variant).collect();
+    variants.sort_by_key(|variant| variant.bytes);
+    variants
+}
+
+/// The path of the vision projector, in 16 bits if there is a choice.
+pub fn projector<'f>(files: &BTreeMap<&'f str, u64>) -> Option<&'f str> {
+    let all = files
+        .keys()
+        .copied()
+        .filter(|path| path.ends_with(".gguf") && is_projector(base_name(path)));
+    let rank = |path: &&str| {
+        ["F16", "BF16", "Q8_0"].iter().position(|it| quantization_of(path).as_deref() == Some(it))
+    };
+    all.min_by_key(|path| rank(path).unwrap_or(usize::MAX))
+}
+
+/// The variant that `tag` names. Without a tag it is the first of `preferred`, or else one of four bits. A smaller one
+/// takes its place if that fits the GPU with about three bits or more, or if only a smaller one fits at all.
+///
+/// # Errors
+/// See [`ChoiceError`]. A variant that is named need not fit.
+pub fn choose<'v>(
+    variants: &'v [Variant],
+    tag: Option<&str>,
+    preferred: &[&str],
+    memory: ModelMemory,
+) -> Result<&'v Variant, ChoiceError> {
+    let unknown = |tag: &str| ChoiceError::UnknownTag {
+        tag: tag.to_owned(),
+        known: variants.iter().map(|it| it.quantization.clone()).collect(),
+    };
+    // Of several with one quantization, such as Q4_K_M, UD-Q4_K_M and a draft model, the shortest name is the plain one.
+    let stem = |it: &Variant| {
+        it.paths
+            .first()
+            .map(|path| file_stem(base_name(path)).to_ascii_uppercase())
+            .unwrap_or_default()
+    };
+    if let Some(tag) = tag {
+        let wanted = file_stem(tag).to_ascii_uppercase();
+        let named = variants.iter().filter(|it| {
+            it.quantization == wanted
+                || stem(it) == wanted
+                || stem(it).ends_with(&format!("-{wanted}"))
+        });
+        return named.min_by_key(|it| stem(it).len()).ok_or_else(|| unknown(tag));
+    }
+    let smallest = variants.iter().min_by_key(|it| it.bytes).ok_or_else(|| unknown("at all"))?;
+    let mut order = preferred.iter().chain(&PREFERRED);
+    let first = order
+        .find_map(|name| {
+            variants.iter().filter(|it| it.quantization == *name).min_by_key(|it| stem(it).len())
+        })
+        .unwrap_or(smallest);
+    let largest = |room: u64, least: u64| {
+        // A fifth more for the KV cache and the engine's buffers.
+        let fits = |it: &&Variant| {
+            (least..=first.bytes).contains(&it.bytes)
+                && it.bytes.saturating_add(it.bytes / 5) <= room
+        };
+        Some(first).filter(fits).or_else(|| variants.iter().filter(fits).max_by_key(|it| it.bytes))
+    };
+    let memory_bytes = memory.total_bytes();
+    largest(memory.gpu_bytes, first.bytes / 4 * 3).or_else(|| largest(memory_bytes, 0)).ok_or_else(
+        || ChoiceError::TooLarge {
+            smallest: smallest.quantization.clone(),
+            bytes: smallest.bytes,
+            memory_bytes,
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FILES: [(&str, u64); 12] = [
+        ("README.md", 1),
+        ("imatrix_x.gguf", 2),
+        ("mmproj-F32.gguf", 20),
+        ("mmproj-F16.gguf", 10),
+        ("mtp-m-Q4_0.gguf", 5),
+        ("m-UD-IQ2_M.gguf", 50),
+        ("m-Q3_K_M.gguf", 80),
+        ("m-Q4_K_M.gguf", 100),
+        ("m-UD-Q4_K_M.gguf", 105),
+        ("Q8_0/m-Q8_0-00001-of-00002.gguf", 100),
+        ("Q8_0/m-Q8_0-00002-of-00002.gguf", 90),
+        ("m-BF16-00001-of-00002.gguf", 9),
+    ];
+
+    fn chosen(tag: Option<&str>, ram_bytes: u64, gpu_bytes: u64) -> Result<String, ChoiceError> {
+        let variants = gguf_variants(&FILES.into());
+        choose(&variants, tag, &[], ModelMemory { ram_bytes, gpu_bytes, is_unified: false })
+            .map(|it| it.paths.join(" "))
+    }
+
+    #[test]
+    fn the_choice_follows_the_memory() {
+        for (ram, gpu, path) in [
+            (1000, 0, "m-Q4_K_M.gguf"),
+            (100, 0, "m-Q3_K_M.gguf"),
+            (1000, 100, "m-Q3_K_M.gguf"),
+            (1000, 70, "m-Q4_K_M.gguf"),
+            (70, 0, "m-UD-IQ2_M.gguf"),
+        ] {
+            assert_eq!(chosen(None, ram, gpu).unwrap(), path, "{ram} {gpu}");
+        }
+        assert!(chosen(None, 50, 0).unwrap_err().to_string().contains("add :IQ2_M"));
+        let with_draft = gguf_variants(&[("m-Q4_K_M.gguf", 90), ("m-draft-Q4_K_M.gguf", 9)].into());
+        assert_eq!(choose(&with_draft, None, &[], ModelMemory::new(1000, 0)).unwrap().bytes, 90);
+    }
+
+    #[test]
+    fn a_tag_names_a_quantization_or_a_file() {
+        for (tag, path) in [
+            ("q4_k_m", "m-Q4_K_M.gguf"),
+            ("UD-Q4_K_M", "m-UD-Q4_K_M.gguf"),
+            ("m-Q3_K_M.gguf", "m-Q3_K_M.gguf"),
+            ("Q8_0", "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf"),
+        ] {
+            assert_eq!(chosen(Some(tag), 1, 0).unwrap(), path);
+        }
+        for incomplete_or_companion in ["BF16", "F16", "Q4_0"] {
+            let error = chosen(Some(incomplete_or_companion), 1, 0).unwrap_err().to_string();
+            assert!(error.ends_with("IQ2_M, Q3_K_M, Q4_K_M, Q4_K_M, Q8_0"), "{error}");
+        }
+        assert_eq!(projector(&FILES.into()), Some("mmproj-F16.gguf"));
+    }
+
+    #[test]
+    fn quantizations_are_found_in_the_usual_spellings() {
+        for (name, expected) in [
+            ("qwen2.5-0.5b-instruct-q4_k_m.gguf", Some("Q4_K_M")),
+            ("nomic-embed-text-v1.5.f16.gguf", Some("F16")),
+            ("gemma-4-E2B_q4_0-it.gguf", Some("Q4_0")),
+            ("gpt-oss-20b-mxfp4.gguf", Some("MXFP4")),
+            ("Qwen3.gguf", None),
+        ] {
+            assert_eq!(quantization_of(name).as_deref(), expected, "{name}");
+        }
+    }
+}

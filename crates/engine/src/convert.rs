@@ -1,0 +1,447 @@
+//! Converts a model in the layout of transformers (safetensors) to GGUF, a few rows of a tensor at a time.
+//!
+//! Covers the architectures that the built-in engine computes. llama.cpp and Ollama read the result too.
+
+mod tokenizer;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::f64::consts::TAU;
+use std::fs::{self, File};
+use std::io::{BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use candle_core::quantized::{GgmlDType, QTensor};
+use candle_core::{DType, Device, Tensor};
+use serde::Deserialize;
+use serde_json::Value as Json;
+
+use crate::convert::writer::{PlannedTensor, pad, write_header};
+use crate::embedding::{self, POOLING_RANK, bert_metadata, read_file};
+use crate::gguf::Value;
+use crate::model::file_type_code;
+
+/// Quantizations that can be written, with their approximate bits per weight.
+pub const QUANTIZATIONS: [(&str, f64); 8] = [
+    ("F32", 32.0),
+    ("F16", 16.0),
+    ("BF16", 16.0),
+    ("Q8_0", 8.5),
+    ("Q6_K", 6.6),
+    ("Q5_K_M", 5.7),
+    ("Q4_K_M", 4.9),
+    ("Q4_0", 4.6),
+];
+
+/// Files beside the weights that a conversion reads, where they exist.
+pub const SIDE_FILES: [&str; 8] = [
+    "config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "generation_config.json",
+    "chat_template.jinja",
+    "modules.json",
+    "sentence_bert_config.json",
+    "1_Pooling/config.json",
+];
+
+/// Size limit of a side file or a safetensors header, in bytes.
+pub const SIDE_FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// Weights that are converted at a time: 16 MiB as `f32`.
+const CHUNK_ELEMENTS: usize = 4 << 20;
+
+/// Modules of a decoder by their names in transformers and in GGUF; those of a layer come after its number.
+const DECODER_NAMES: [(&str, &str); 14] = [
+    ("model.embed_tokens", "token_embd"),
+    ("model.norm", "output_norm"),
+    ("lm_head", "output"),
+    ("input_layernorm", "attn_norm"),
+    ("self_attn.q_proj", "attn_q"),
+    ("self_attn.k_proj", "attn_k"),
+    ("self_attn.v_proj", "attn_v"),
+    ("self_attn.o_proj", "attn_output"),
+    ("self_attn.q_norm", "attn_q_norm"),
+    ("self_attn.k_norm", "attn_k_norm"),
+    ("post_attention_layernorm", "ffn_norm"),
+    ("mlp.gate_proj", "ffn_gate"),
+    ("mlp.up_proj", "ffn_up"),
+    ("mlp.down_proj", "ffn_down"),
+];
+
+type Entries = BTreeMap<String, Value>;
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// Whether a file of a repository holds weights that a conversion reads.
+#[must_use]
+pub fn is_weights(name: &str) -> bool {
+    let stem = name.strip_suffix(".safetensors");
+    stem.is_some_and(|stem| stem == "model" || stem.starts_with("model-")) && !name.contains('/')
+}
+
+/// The GGUF architecture for the model in `folder`, which needs only its [`SIDE_FILES`].
+///
+/// # Errors
+/// The reason why it cannot be converted.
+pub fn architecture(folder: &Path) -> Result<&'static str, String> {
+    let config = json(folder, "config.json")?;
+    let modules = json(folder, "modules.json")?;
+    let modules: Vec<_> =
+        modules.as_array().into_iter().flatten().filter_map(|it| it["type"].as_str()).collect();
+    let architecture = match config["model_type"]
+        .as_str()
+        .ok_or("config.json names no model_type")?
+    {
+        "llama" | "mistral" => "llama",
+        "qwen2" => "qwen2",
+        "qwen3" => "qwen3",
+        "bert" => "bert",
+        other => {
+            return Err(format!(
+                "its architecture is {other:.32}, and only llama, mistral, qwen2, qwen3 and bert are converted"
+            ));
+        }
+    };
+    let class = config["architectures"][0].as_str().unwrap_or_default();
+    let labels = config["id2label"].as_object().map_or(2, serde_json::Map::len);
+    let is_supported = match class {
+        "BertForSequenceClassification" => labels == 1,
+        _ if architecture == "bert" => class == "BertModel" || !modules.is_empty(),
+        _ => class.ends_with("ForCausalLM") && modules.is_empty(),
+    };
+    if !is_supported {
+        return Err(format!(
+            "it is a {class:.64} that neither generates text, nor is a BERT model for embeddings or rerank"
+        ));
+    }
+    let is_known = |module: &&&str| {
+        ["Transformer", "Pooling", "Normalize"].iter().any(|it| module.ends_with(it))
+    };
+    if let Some(module) = modules.iter().find(|module| !is_known(module)) {
+        return Err(format!("its module {module:.64} is not supported"));
+    }
+    if config["quantization_config"].is_object() {
+        return Err("its weights are quantized already, in a format of transformers".to_owned());
+    }
+    if !folder.join("tokenizer.json").is_file() {
+        return Err("it has no tokenizer.json".to_owned());
+    }
+    Ok(architecture)
+}
+
+/// Writes the model in `folder` to `output`. `quantization` is one of [`QUANTIZATIONS`].
+pub(crate) fn convert(
+    folder: &Path,
+    output: &Path,
+    quantization: &str,
+    name: &str,
+) -> Result<(), Failure> {
+    let architecture = architecture(folder)?;
+    let (mut metadata, tensors) = match architecture {
+        "bert" => encoder(folder)?,
+        _ => decoder(folder, architecture)?,
+    };
+    metadata.insert("general.name".to_owned(), name.into());
+    metadata.insert(
+        "general.file_type".to_owned(),
+        file_type_code(quantization).ok_or("unknown quantization")?.into(),
+    );
+    metadata.insert("general.quantization_version".to_owned(), 2.into());
+    let layers = tensors.iter().filter(|it| it.name.ends_with(".ffn_down.weight")).count();
+    let has_output = tensors.iter().any(|it| it.name == "output.weight");
+    let plan = |it: &SourceTensor| PlannedTensor {
+        name: it.name.clone(),
+        dimensions: it.dimensions.clone(),
+        format: format(it, quantization, layers, has_output),
+    };
+    let planned: Vec<_> = tensors.iter().map(plan).collect();
+    let mut file = BufWriter::new(File::create(output)?);
+    write_header(&mut file, &metadata, &planned)?;
+    for (source, planned) in tensors.iter().zip(&planned) {
+        source
+            .write(planned.format, &mut file)
+            .map_err(|error| format!("tensor {}: {error}", source.name))?;
+        pad(&mut file, planned.bytes())?;
+    }
+    Ok(file.into_inner()?.sync_all()?)
+}
+
+/// The number format of one tensor. Follows the mixes of llama.cpp's `llama-quantize`.
+fn format(tensor: &SourceTensor, quantization: &str, layers: usize, has_output: bool) -> GgmlDType {
+    let name = tensor.name.as_str();
+    let is_exact = ["position_embd", "token_types", "cls"].iter().any(|it| name.starts_with(it));
+    let (&[_, width], false) = (&tensor.dimensions[..], is_exact) else { return GgmlDType::F32 };
+    let is_output = name == if has_output { "output.weight" } else { "token_embd.weight" };
+    let layer = name.split('.').nth(1).and_then(|layer| layer.parse::<usize>().ok());
+    let is_sensitive = (name.contains("attn_v") || name.contains("ffn_down"))
+        && layer.is_some_and(|at| {
+            at < layers / 8 || at >= 7 * layers / 8 || (at - layers / 8) % 3 == 2
+        });
+    let choices: &[GgmlDType] = match quantization {
+        "F32" => &[GgmlDType::F32],
+        "F16" => &[],
+        "BF16" => &[GgmlDType::BF16],
+        "Q8_0" => &[GgmlDType::Q8_0],
+        _ if is_output => &[GgmlDType::Q6K, GgmlDType::Q8_0],
+        "Q4_0" => &[GgmlDType::Q4_0],
+        "Q4_K_M" if !is_sensitive => &[GgmlDType::Q4K, GgmlDType::Q5_0],
+        "Q5_K_M" if !is_sensitive => &[GgmlDType::Q5K, GgmlDType::Q5_1],
+        _ => &[GgmlDType::Q6K, GgmlDType::Q8_0],
+    };
+    choices
+        .iter()
+        .copied()
+        .find(|it| width.is_multiple_of(it.block_size()))
+        .unwrap_or(GgmlDType::F16)
+}
+
+/// A tensor to be written, under its GGUF name.
+struct SourceTensor {
+    name: String,
+    /// The slowest first.
+    dimensions: Vec<usize>,
+    data: TensorData,
+    /// Head width, if the halves of each head are interleaved for llama.cpp's rotary embedding.
+    interleave: Option<usize>,
+}
+
+enum TensorData {
+    File { path: std::path::PathBuf, offset: u64, dtype: DType },
+    Values(Vec<f32>),
+}
+
+impl SourceTensor {
+    fn write(&self, format: GgmlDType, to: &mut impl Write) -> Result<(), Failure> {
+        let (path, offset, dtype) = match &self.data {
+            TensorData::File { path, offset, dtype } => (path, *offset, *dtype),
+            TensorData::Values(values) => {
+                return Ok(values.iter().try_for_each(|it| to.write_all(&it.to_le_bytes()))?);
+            }
+        };
+        let file = File::open(path)?;
+        let (rows, width) = (self.dimensions[0], self.dimensions[1..].iter().product::<usize>());
+        let step = (CHUNK_ELEMENTS / width).max(1).next_multiple_of(self.interleave.unwrap_or(1));
+        let row_bytes = width * dtype.size_in_bytes();
+        for first in (0..rows).step_by(step) {
+            let count = step.min(rows - first);
+            let mut bytes = vec![0; count * row_bytes];
+            file.read_exact_at(&mut bytes, offset + (first * row_bytes) as u64)?;
+            let mut chunk = Tensor::from_raw_buffer(&bytes, dtype, &[count, width], &Device::Cpu)?;
+            if let Some(head) = self.interleave {
+                chunk = chunk
+                    .reshape((count / head, 2, head / 2, width))?
+                    .transpose(1, 2)?
+                    .reshape((count, width))?;
+            }
+            to.write_all(&QTensor::quantize(&chunk, format)?.data()?)?;
+        }
+        Ok(())
+    }
+}
+
+/// The tensors of all safetensors files in `folder` that `rename` keeps, sorted by their new names.
+fn read_tensors(
+    folder: &Path,
+    rename: impl Fn(&str) -> Result<Option<String>, Failure>,
+) -> Result<Vec<SourceTensor>, Failure> {
+    let mut tensors = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if !path.file_name().and_then(|name| name.to_str()).is_some_and(is_weights) {
+            continue;
+        }
+        let (mut file, mut length) = (File::open(&path)?, [0; 8]);
+        file.read_exact(&mut length)?;
+        let length = u64::from_le_bytes(length).min(SIDE_FILE_BYTES_MAX);
+        let mut header = Vec::new();
+        file.take(length).read_to_end(&mut header)?;
+        // Checks that shapes and offsets agree.
+        let header: safetensors::tensor::Metadata = serde_json::from_slice(&header)?;
+        for (name, info) in header.tensors() {
+            let Some(name) = rename(&name)? else { continue };
+            let dtype = DType::try_from(info.dtype)?;
+            if ![DType::F32, DType::F16, DType::BF16].contains(&dtype)
+                || !(1..=2).contains(&info.shape.len())
+                || info.shape.contains(&0)
+            {
+                return Err(format!(
+                    "tensor {name} is {dtype:?} of shape {:?}, which is not supported",
+                    info.shape
+                )
+                .into());
+            }
+            let data = TensorData::File {
+                path: path.clone(),
+                offset: 8 + length + info.data_offsets.0 as u64,
+                dtype,
+            };
+            tensors.push(SourceTensor {
+                name,
+                dimensions: info.shape.clone(),
+                data,
+                interleave: None,
+            });
+        }
+    }
+    tensors.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(tensors)
+}
+
+/// A JSON side file; `null` if there is none.
+fn json(folder: &Path, name: &str) -> Result<Json, String> {
+    if !folder.join(name).exists() {
+        return Ok(Json::Null);
+    }
+    serde_json::from_slice(&read_file(folder, name, SIDE_FILE_BYTES_MAX)?)
+        .map_err(|error| format!("{name}: {error}"))
+}
+
+fn encoder(folder: &Path) -> Result<(Entries, Vec<SourceTensor>), Failure> {
+    let config = json(folder, "config.json")?;
+    let is_reranker = config["architectures"][0] == "BertForSequenceClassification";
+    let pooling = if is_reranker { POOLING_RANK } else { embedding::pooling(folder)? };
+    let mut metadata = bert_metadata(config.to_string().as_bytes(), pooling)?;
+    let mut tensors = read_tensors(folder, |name| {
+        Ok(embedding::gguf_name(name).filter(|name| is_reranker || !name.starts_with("cls.")))
+    })?;
+    // GGUF has one length, that of the position table. Models are often trained on less.
+    let trained = json(folder, "sentence_bert_config.json")?["max_seq_length"].as_u64();
+    let positions = tensors
+        .iter_mut()
+        .find(|it| it.name == "position_embd.weight")
+        .ok_or("it has no position embeddings")?;
+    positions.dimensions[0] =
+        positions.dimensions[0].min(trained.map_or(usize::MAX, |it| it as usize));
+    metadata.insert("bert.context_length".to_owned(), positions.dimensions[0].into());
+    metadata.extend(tokenizer::word_piece(folder, vocabulary_size(&tensors)?)?);
+    Ok((metadata, tensors))
+}
+
+fn vocabulary_size(tensors: &[SourceTensor]) -> Result<usize, Failure> {
+    Ok(tensors
+        .iter()
+        .find(|it| it.name == "token_embd.weight")
+        .ok_or("it has no token embeddings")?
+        .dimensions[0])
+}
+
+/// The `config.json` of a decoder.
+#[derive(Deserialize)]
+struct DecoderConfig {
+    hidden_size: usize,
+    intermediate_size: usize,
+    max_position_embeddings: usize,
+    num_attention_heads: usize,
+    num_hidden_layers: usize,
+    rms_norm_eps: f64,
+    num_key_value_heads: Option<usize>,
+    head_dim: Option<usize>,
+    hidden_act: Option<String>,
+    sliding_window: Option<usize>,
+    use_sliding_window: Option<bool>,
+    tie_word_embeddings: Option<bool>,
+    rope_theta: Option<f64>,
+    /// Version 5 of transformers writes `rope_parameters`, with the base frequency in it.
+    #[serde(default)]
+    rope_scaling: Json,
+    #[serde(default)]
+    rope_parameters: Json,
+}
+
+fn decoder(folder: &Path, architecture: &str) -> Result<(Entries, Vec<SourceTensor>), Failure> {
+    let config: DecoderConfig = serde_json::from_value(json(folder, "config.json")?)
+        .map_err(|error| format!("config.json: {error}"))?;
+    if let Some(activation) = config.hidden_act.as_deref().filter(|it| *it != "silu") {
+        return Err(format!("the activation {activation:.32} is not supported").into());
+    }
+    let head_width =
+        config.head_dim.unwrap_or(config.hidden_size / config.num_attention_heads.max(1));
+    if !(2..=4096).contains(&head_width) {
+        return Err(format!("config.json: heads of width {head_width} are impossible").into());
+    }
+    let mut tensors = read_tensors(folder, |name| {
+        let is_tied = name == "lm_head.weight" && config.tie_word_embeddings == Some(true);
+        if is_tied || name.ends_with("rotary_emb.inv_freq") {
+            return Ok(None);
+        }
+        Ok(Some(decoder_name(name).ok_or_else(|| format!("tensor {name:.100} is not supported"))?))
+    })?;
+    for tensor in &mut tensors {
+        let is_rotated = tensor.name.contains(".attn_q.") || tensor.name.contains(".attn_k.");
+        tensor.interleave = (is_rotated && architecture == "llama").then_some(head_width);
+    }
+    let rope = if config.rope_scaling.is_object() {
+        &config.rope_scaling
+    } else {
+        &config.rope_parameters
+    };
+    let base = config.rope_theta.or(rope["rope_theta"].as_f64()).unwrap_or(10_000.0);
+    // Within its window, a model with one computes the same as a model without.
+    let window = config.sliding_window.filter(|_| config.use_sliding_window != Some(false));
+    let mut entries = vec![
+        ("block_count", config.num_hidden_layers.into()),
+        ("context_length", config.max_position_embeddings.min(window.unwrap_or(usize::MAX)).into()),
+        ("embedding_length", config.hidden_size.into()),
+        ("feed_forward_length", config.intermediate_size.into()),
+        ("attention.head_count", config.num_attention_heads.into()),
+        (
+            "attention.head_count_kv",
+            config.num_key_value_heads.unwrap_or(config.num_attention_heads).into(),
+        ),
+        ("attention.key_length", head_width.into()),
+        ("attention.value_length", head_width.into()),
+        ("attention.layer_norm_rms_epsilon", Value::Float(config.rms_norm_eps)),
+        ("rope.dimension_count", head_width.into()),
+        ("rope.freq_base", Value::Float(base)),
+    ];
+    let number = |key: &str| {
+        rope[key].as_f64().ok_or_else(|| format!("config.json: its rope scaling has no {key}"))
+    };
+    match rope["rope_type"].as_str().or(rope["type"].as_str()) {
+        None | Some("default") => {}
+        Some("linear") => entries.extend([
+            ("rope.scaling.type", "linear".into()),
+            ("rope.scaling.factor", Value::Float(number("factor")?)),
+        ]),
+        Some("llama3") => {
+            let (factor, low, high) =
+                (number("factor")?, number("low_freq_factor")?, number("high_freq_factor")?);
+            let trained = number("original_max_position_embeddings")?;
+            // Llama 3.1: slow rotations are slowed by `factor`, fast ones kept, and those between blended.
+            let divisor = |pair: usize| {
+                let turns = trained / (TAU * base.powf(2.0 * pair as f64 / head_width as f64));
+                let kept = ((turns - low) / (high - low)).clamp(0.0, 1.0);
+                (1.0 / ((1.0 - kept) / factor + kept)) as f32
+            };
+            let data = TensorData::Values((0..head_width / 2).map(divisor).collect());
+            tensors.push(SourceTensor {
+                name: "rope_freqs.weight".to_owned(),
+                dimensions: vec![head_width / 2],
+                data,
+                interleave: None,
+            });
+        }
+        Some(other) => return Err(format!("the rope scaling {other:.32} is not supported").into()),
+    }
+    let mut metadata: Entries =
+        entries.into_iter().map(|(key, value)| (format!("{architecture}.{key}"), value)).collect();
+    metadata.insert("general.architecture".to_owned(), architecture.into());
+    metadata.extend(tokenizer::byte_pair(folder, vocabulary_size(&tensors)?)?);
+    Ok((metadata, tensors))
+}
+
+fn decoder_name(name: &str) -> Option<String> {
+    let (module, kind) = name.rsplit_once('.')?;
+    let (prefix, module) = match module.strip_prefix("model.layers.") {
+        Some(rest) => {
+            rest.split_once('.').map(|(layer, module)| (format!("blk.{layer}."), module))?
+        }
+        None => (String::new(), module),
+    };
+    DECODER_NAMES
+        .iter()
+        .find(|(theirs, _)| *theirs == module)
+        .map(|(_, ours)| format!("{prefix}{ours}.{kind}"))
+}

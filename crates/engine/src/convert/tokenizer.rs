@@ -1,0 +1,219 @@
+//! Turns `tokenizer.json` into the vocabulary of a GGUF file.
+//!
+//! A wrong vocabulary causes no error, only bad answers. So the result must tokenize a probe text as the `tokenizers`
+//! library does, which also finds the name of the pre-tokenizer.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use serde_json::Value as Json;
+use tokenizers::{OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer, Tokenizer};
+
+use crate::convert::{Entries, Failure, SIDE_FILE_BYTES_MAX, json};
+use crate::embedding::{TOKENIZER_KEY, read_file, tokenizer_file};
+use crate::encoding::{SPACE, token_type};
+use crate::gguf::Value;
+use crate::metadata::Metadata;
+use crate::pretokenizer::{self, Pretokenizer};
+use crate::spelling::byte_named;
+use crate::vocabulary::{PromptSegment, Vocabulary};
+
+/// Text on which the known pre-tokenizers differ.
+const PROBE: &str = "Hello World, it's 2026: I'LL pay $1234567.89 for camelCaseNames/and_paths!\n\n  def f(x):\r\n\treturn x  +1 # caf\u{e9} \u{4f60}\u{597d} \u{1f600}.\nEnd";
+
+/// The type of a token that only fills the embedding table.
+const UNUSED: i64 = 5;
+
+/// Most tokens of a vocabulary; the largest published ones have 262,144.
+const TOKENS_MAX: usize = 1 << 21;
+
+/// Texts and types of `size` tokens, by id.
+fn tokens(tokenizer: &Tokenizer, size: usize) -> Result<(Vec<String>, Vec<i64>), Failure> {
+    if size > TOKENS_MAX || tokenizer.get_vocab(true).into_values().any(|id| id as usize >= size) {
+        return Err(format!("tokenizer.json does not fit the model's {size} tokens").into());
+    }
+    let added = tokenizer.get_added_tokens_decoder();
+    let token = |id: u32| match (tokenizer.id_to_token(id), added.get(&id)) {
+        (None, _) => (format!("[PAD{id}]"), UNUSED),
+        // Some publishers forget to mark these as special.
+        (Some(text), Some(added))
+            if added.special || text.starts_with("<|") && text.ends_with("|>") =>
+        {
+            (text, token_type::CONTROL)
+        }
+        (Some(text), Some(_)) => (text, token_type::USER_DEFINED),
+        (Some(text), None) => (text, token_type::NORMAL),
+    };
+    Ok((0..).take(size).map(token).unzip())
+}
+
+fn keyed(entries: impl IntoIterator<Item = (&'static str, Value)>) -> Entries {
+    entries.into_iter().map(|(key, value)| (format!("tokenizer.ggml.{key}"), value)).collect()
+}
+
+/// The vocabulary of a BERT model: whole for the built-in engine, and in llama.cpp's spelling.
+pub(super) fn word_piece(folder: &Path, size: usize) -> Result<Entries, Failure> {
+    let file = read_file(folder, "tokenizer.json", SIDE_FILE_BYTES_MAX)?;
+    let tokenizer = tokenizer_file::read(&file)?;
+    let (texts, types) = tokens(&tokenizer, size)?;
+    let spell = |(text, kind): (String, &i64)| match text.strip_prefix("##") {
+        Some(rest) => rest.to_owned(),
+        None if *kind == token_type::NORMAL => format!("{SPACE}{text}"),
+        None => text,
+    };
+    let texts = texts.into_iter().zip(&types).map(spell).collect();
+    // GGUF spells "seperator" so.
+    let special = [
+        ("bos_token_id", "[CLS]"),
+        ("cls_token_id", "[CLS]"),
+        ("eos_token_id", "[SEP]"),
+        ("seperator_token_id", "[SEP]"),
+        ("unknown_token_id", "[UNK]"),
+        ("padding_token_id", "[PAD]"),
+    ];
+    let special = special
+        .into_iter()
+        .filter_map(|(key, text)| Some((key, (tokenizer.token_to_id(text)? as usize).into())));
+    let own = [
+        ("model", "bert".into()),
+        ("tokens", Value::Texts(texts)),
+        ("token_type", Value::Integers(types)),
+    ];
+    let mut entries = keyed(own.into_iter().chain(special));
+    entries.insert(TOKENIZER_KEY.to_owned(), Value::Text(String::from_utf8(file)?));
+    Ok(entries)
+}
+
+/// The vocabulary and chat template of a decoder: byte-level BPE, or SentencePiece in the form of BPE.
+pub(super) fn byte_pair(folder: &Path, size: usize) -> Result<Entries, Failure> {
+    let mut tokenizer =
+        tokenizer_file::read(&read_file(folder, "tokenizer.json", SIDE_FILE_BYTES_MAX)?)?;
+    tokenizer.with_padding(None).with_truncation(None)?;
+    let (model, settings) =
+        (json(folder, "tokenizer.json")?["model"].take(), json(folder, "tokenizer_config.json")?);
+    let merge = |merge: &Json| match merge {
+        Json::String(both) => Some(both.clone()),
+        pair => Some(format!("{} {}", pair[0].as_str()?, pair[1].as_str()?)),
+    };
+    let merges = model["merges"]
+        .as_array()
+        .and_then(|all| all.iter().map(merge).collect::<Option<Vec<_>>>());
+    let merges = merges.ok_or("tokenizer.json: only BPE vocabularies are supported")?;
+    let (texts, mut types) = tokens(&tokenizer, size)?;
+    let expected = tokenizer.encode_fast(PROBE, true)?.get_ids().to_vec();
+
+    let mut entries = special_tokens(folder, &tokenizer, &settings)?;
+    let adds_bos = entries.get("tokenizer.ggml.bos_token_id")
+        == expected.first().map(|id| Value::from(*id as usize)).as_ref();
+    let variants: Vec<(&str, Value)> = if model["byte_fallback"] == true {
+        // SentencePiece joins the pair whose result has the highest score, and BPE the one that is listed first.
+        let ranks: HashMap<String, usize> = merges
+            .iter()
+            .enumerate()
+            .rev()
+            .map(|(rank, it)| (it.replacen(' ', "", 1), rank))
+            .collect();
+        let scores =
+            texts.iter().map(|text| -(ranks.get(text).copied().unwrap_or(merges.len()) as f32));
+        types
+            .iter_mut()
+            .zip(&texts)
+            .filter(|(_, text)| byte_named(text).is_some())
+            .for_each(|(kind, _)| *kind = token_type::BYTE);
+        entries.extend(keyed([
+            ("model", "llama".into()),
+            ("scores", Value::Floats(scores.collect())),
+        ]));
+        [true, false].map(|flag| ("add_space_prefix", Value::Bool(flag))).into()
+    } else {
+        entries.extend(keyed([("model", "gpt2".into()), ("merges", Value::Texts(merges))]));
+        let words = word_lengths(&tokenizer)?;
+        let splits_alike = |name: &&str| {
+            Pretokenizer::named(name).is_some_and(|rule| {
+                rule.words(PROBE).iter().map(|it| it.len()).eq(words.iter().copied())
+            })
+        };
+        pretokenizer::names()
+            .into_iter()
+            .filter(splits_alike)
+            .map(|name| ("pre", name.into()))
+            .collect()
+    };
+    entries.extend(keyed([
+        ("tokens", Value::Texts(texts)),
+        ("token_type", Value::Integers(types)),
+        ("add_bos_token", Value::Bool(adds_bos)),
+    ]));
+    entries.extend(chat_templates(folder, &settings)?);
+    for variant in variants {
+        entries.extend(keyed([variant]));
+        if Vocabulary::from_metadata(Metadata(&entries))?
+            .encode(&[PromptSegment { text: PROBE, is_trusted: false }])
+            == expected
+        {
+            return Ok(entries);
+        }
+    }
+    Err("its tokenizer follows rules that the built-in engine does not know".into())
+}
+
+/// Bytes of each word into which the tokenizer splits [`PROBE`].
+fn word_lengths(tokenizer: &Tokenizer) -> Result<Vec<usize>, Failure> {
+    let mut words = PreTokenizedString::from(PROBE);
+    if let Some(rule) = tokenizer.get_pre_tokenizer() {
+        rule.pre_tokenize(&mut words)?;
+    }
+    let words = words.get_splits(OffsetReferential::Original, OffsetType::Byte);
+    Ok(words.into_iter().map(|(_, (start, end), _)| end - start).collect())
+}
+
+fn special_tokens(
+    folder: &Path,
+    tokenizer: &Tokenizer,
+    settings: &Json,
+) -> Result<Entries, Failure> {
+    let config = json(folder, "config.json")?;
+    let id = |name: &str| {
+        let token = &settings[format!("{name}_token")];
+        let by_text = token
+            .as_str()
+            .or(token["content"].as_str())
+            .and_then(|text| tokenizer.token_to_id(text));
+        by_text.map(u64::from).or(config[format!("{name}_token_id")].as_u64())
+    };
+    // Chat models list the end of a turn beside the end of the text.
+    let ends = json(folder, "generation_config.json")?["eos_token_id"].take();
+    let mut ends = ends
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Json::as_u64)
+        .filter(|end| Some(*end) != id("eos"));
+    let ids = [
+        ("bos_token_id", id("bos")),
+        ("eos_token_id", id("eos")),
+        ("unknown_token_id", id("unk")),
+        ("eot_token_id", ends.next()),
+        ("eom_token_id", ends.next()),
+    ];
+    Ok(keyed(ids.into_iter().filter_map(|(key, id)| Some((key, Value::Integer(id?.into()))))))
+}
+
+fn chat_templates(folder: &Path, settings: &Json) -> Result<Entries, Failure> {
+    const KEY: &str = "tokenizer.chat_template";
+    if folder.join("chat_template.jinja").exists() {
+        let template =
+            String::from_utf8(read_file(folder, "chat_template.jinja", SIDE_FILE_BYTES_MAX)?)?;
+        return Ok([(KEY.to_owned(), Value::Text(template))].into());
+    }
+    let named = settings["chat_template"].as_array().into_iter().flatten().filter_map(|it| {
+        let key = match it["name"].as_str()? {
+            "default" => KEY.to_owned(),
+            name => format!("{KEY}.{name}"),
+        };
+        Some((key, it["template"].as_str()?.into()))
+    });
+    Ok(named
+        .chain(settings["chat_template"].as_str().map(|it| (KEY.to_owned(), it.into())))
+        .collect())
+}

@@ -1,0 +1,111 @@
+//! Writes the header of a GGUF file, version 3. candle's writer would need all tensors in memory at once.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use candle_core::quantized::GgmlDType;
+
+use crate::gguf::Value;
+use crate::gguf_reader::FORMATS;
+
+/// The default of `general.alignment`, in bytes.
+const ALIGNMENT: usize = 32;
+
+/// Values of `gguf_metadata_value_type`.
+const U32: u32 = 4;
+const I32: u32 = 5;
+const F32: u32 = 6;
+const BOOL: u32 = 7;
+const STRING: u32 = 8;
+const ARRAY: u32 = 9;
+
+/// A tensor whose data follows the header.
+pub(super) struct PlannedTensor {
+    pub(super) name: String,
+    /// The slowest first.
+    pub(super) dimensions: Vec<usize>,
+    pub(super) format: GgmlDType,
+}
+
+impl PlannedTensor {
+    pub(super) fn bytes(&self) -> usize {
+        self.dimensions.iter().product::<usize>() / self.format.block_size()
+            * self.format.type_size()
+    }
+}
+
+/// Writes everything before the data, which follows in the order of `tensors`, each with [`pad`].
+pub(super) fn write_header(
+    to: &mut impl Write,
+    metadata: &BTreeMap<String, Value>,
+    tensors: &[PlannedTensor],
+) -> io::Result<()> {
+    let mut header = Header(b"GGUF".to_vec());
+    header.u32(3).count(tensors.len()).count(metadata.len());
+    for (key, value) in metadata {
+        header.text(key);
+        let out_of_range = |_| io::Error::other(format!("{key} is out of range"));
+        match value {
+            Value::Integer(integer) => {
+                _ = header.u32(U32).u32(u32::try_from(*integer).map_err(out_of_range)?)
+            }
+            Value::Float(float) => _ = header.u32(F32).u32((*float as f32).to_bits()),
+            Value::Bool(flag) => header.u32(BOOL).0.push(u8::from(*flag)),
+            Value::Text(text) => _ = header.u32(STRING).text(text),
+            Value::Integers(all) => header.array(I32, all, |header, it| header.u32(*it as u32)),
+            Value::Floats(all) => header.array(F32, all, |header, it| header.u32(it.to_bits())),
+            Value::Texts(all) => header.array(STRING, all, |header, it| header.text(it)),
+        }
+    }
+    let mut offset = 0;
+    for tensor in tensors {
+        let (code, _) = FORMATS
+            .into_iter()
+            .find(|(_, it)| *it == tensor.format)
+            .ok_or(io::ErrorKind::Unsupported)?;
+        header.text(&tensor.name).u32(tensor.dimensions.len() as u32);
+        tensor
+            .dimensions
+            .iter()
+            .rev()
+            .fold(&mut header, |header, it| header.count(*it))
+            .u32(code)
+            .count(offset);
+        offset += tensor.bytes().next_multiple_of(ALIGNMENT);
+    }
+    to.write_all(&header.0)?;
+    pad(to, header.0.len())
+}
+
+/// Fills up to the alignment after `written` bytes.
+pub(super) fn pad(to: &mut impl Write, written: usize) -> io::Result<()> {
+    to.write_all(&[0; ALIGNMENT][..written.next_multiple_of(ALIGNMENT) - written])
+}
+
+struct Header(Vec<u8>);
+
+impl Header {
+    fn u32(&mut self, number: u32) -> &mut Self {
+        self.0.extend(number.to_le_bytes());
+        self
+    }
+
+    fn count(&mut self, count: usize) -> &mut Self {
+        self.0.extend((count as u64).to_le_bytes());
+        self
+    }
+
+    fn text(&mut self, text: &str) -> &mut Self {
+        self.count(text.len()).0.extend(text.bytes());
+        self
+    }
+
+    fn array<T>(
+        &mut self,
+        kind: u32,
+        items: &[T],
+        write: impl for<'h> FnMut(&'h mut Self, &T) -> &'h mut Self,
+    ) {
+        items.iter().fold(self.u32(ARRAY).u32(kind).count(items.len()), write);
+    }
+}

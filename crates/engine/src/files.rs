@@ -1,0 +1,195 @@
+//! The files of one model: a GGUF file, its shards, or the folder of an encoder.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+
+use bizra_domain::model_store::Shard;
+
+use crate::gguf::{GgufHeader, HeaderError, Value, read_metadata};
+use crate::metadata::Metadata;
+use crate::model::LoadProblem;
+
+/// Files of an encoder in the layout of Hugging Face.
+pub(crate) const ENCODER_FILES: [&str; 3] = ["config.json", "tokenizer.json", "model.safetensors"];
+
+/// The files that make up the model at `path`, in the order in which its digest covers them.
+#[must_use]
+pub fn model_files(path: &Path) -> Vec<PathBuf> {
+    if path.join(ENCODER_FILES[0]).is_file() {
+        return ENCODER_FILES.map(|name| path.join(name)).into();
+    }
+    match path.file_name().and_then(|name| Shard::parse(name.to_str()?)) {
+        Some(shard) if shard.number == 1 => {
+            shard.names().map(|it| path.with_file_name(it)).collect()
+        }
+        _ => vec![path.to_owned()],
+    }
+}
+
+/// Identity, sizes and modification times of files. Changes when any of them is written or replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Stamp {
+    modified: (i64, i64),
+    bytes: u64,
+    hash: u64,
+}
+
+impl Stamp {
+    /// Latest modification: seconds and nanoseconds since the Unix epoch.
+    #[must_use]
+    pub fn modified(&self) -> (i64, i64) {
+        self.modified
+    }
+
+    /// Total size in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The stamp of files or folders with this metadata.
+    #[must_use]
+    pub fn of(files: &[fs::Metadata]) -> Self {
+        let modified = |file: &fs::Metadata| (file.mtime(), file.mtime_nsec());
+        let mut hasher = DefaultHasher::new();
+        files.iter().for_each(|it| (it.dev(), it.ino(), it.size(), modified(it)).hash(&mut hasher));
+        Self {
+            modified: files.iter().map(modified).max().unwrap_or_default(),
+            bytes: files.iter().map(fs::Metadata::len).sum(),
+            hash: hasher.finish(),
+        }
+    }
+
+    /// The stamp of all [`model_files`].
+    ///
+    /// # Errors
+    /// When one is missing or no regular file.
+    pub fn of_model(path: &Path) -> Result<Self, LoadProblem> {
+        let read = |file: &PathBuf| match fs::metadata(file) {
+            Ok(metadata) if metadata.is_file() => Ok(metadata),
+            Ok(_) => Err(LoadProblem::NotAFile),
+            Err(_) if file != path => Err(LoadProblem::MissingPart(file.display().to_string())),
+            Err(error) => Err(error.into()),
+        };
+        Ok(Self::of(&model_files(path).iter().map(read).collect::<Result<Vec<_>, _>>()?))
+    }
+}
+
+/// The bytes of a model; its files read as one.
+#[derive(Debug)]
+pub(crate) enum Content<'a> {
+    /// Open files with their sizes.
+    Files(Vec<(File, u64)>),
+    Memory(&'a [u8]),
+}
+
+impl Content<'_> {
+    pub(crate) fn open(path: &Path) -> Result<Self, LoadProblem> {
+        // Opening a pipe would wait for a writer.
+        Stamp::of_model(path)?;
+        let open = |path: PathBuf| {
+            let file = File::open(path)?;
+            let bytes = file.metadata()?.len();
+            Ok((file, bytes))
+        };
+        Ok(Self::Files(model_files(path).into_iter().map(open).collect::<io::Result<_>>()?))
+    }
+
+    fn sizes(&self) -> Vec<u64> {
+        match self {
+            Self::Files(files) => files.iter().map(|(_, bytes)| *bytes).collect(),
+            Self::Memory(bytes) => vec![bytes.len() as u64],
+        }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.sizes().iter().sum()
+    }
+
+    pub(crate) fn reader(&self) -> impl Read + Seek {
+        BufReader::new(ContentReader { content: self, position: 0 })
+    }
+
+    /// Metadata of the first file.
+    pub(crate) fn metadata(&self) -> Result<BTreeMap<String, Value>, LoadProblem> {
+        let metadata = read_metadata(self.reader(), self.sizes()[0])?;
+        self.check_shards(Metadata(&metadata))?;
+        Ok(metadata)
+    }
+
+    /// One header for all shards, with offsets into [`Self::reader`].
+    pub(crate) fn header(&self) -> Result<GgufHeader, LoadProblem> {
+        let mut whole =
+            GgufHeader { metadata: BTreeMap::new(), tensors: BTreeMap::new(), data_offset: 0 };
+        let (mut reader, mut start) = (self.reader(), 0);
+        for bytes in self.sizes() {
+            reader.seek(SeekFrom::Start(start))?;
+            let GgufHeader { metadata, tensors, data_offset } =
+                GgufHeader::read(&mut reader, bytes)?;
+            if start == 0 {
+                self.check_shards(Metadata(&metadata))?;
+                whole.metadata = metadata;
+            }
+            for (name, mut entry) in tensors {
+                entry.offset += start + data_offset;
+                if whole.tensors.insert(name.clone(), entry).is_some() {
+                    return Err(HeaderError::Repeated(format!("tensor {name}")).into());
+                }
+            }
+            start += bytes;
+        }
+        Ok(whole)
+    }
+
+    /// llama.cpp loads further shards by their names, so the digest would not cover what runs unless both agree.
+    fn check_shards(&self, metadata: Metadata<'_>) -> Result<(), LoadProblem> {
+        let number = metadata.count("split.no")?.unwrap_or(0) + 1;
+        let count = metadata.count("split.count")?.unwrap_or(1).max(1);
+        if number == 1 && count == self.sizes().len() {
+            Ok(())
+        } else {
+            Err(LoadProblem::Shard { number, count })
+        }
+    }
+}
+
+struct ContentReader<'c> {
+    content: &'c Content<'c>,
+    position: u64,
+}
+
+impl Read for ContentReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut offset = self.position;
+        let read = match self.content {
+            Content::Memory(bytes) => {
+                let rest = usize::try_from(offset).ok().and_then(|at| bytes.get(at..));
+                rest.unwrap_or_default().read(buffer)?
+            }
+            Content::Files(files) => {
+                let file = files.iter().find(|(_, bytes)| {
+                    offset.checked_sub(*bytes).map(|rest| offset = rest).is_none()
+                });
+                file.map_or(Ok(0), |(file, _)| file.read_at(buffer, offset))?
+            }
+        };
+        self.position += read as u64;
+        Ok(read)
+    }
+}
+
+impl Seek for ContentReader<'_> {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let position = match to {
+            SeekFrom::Start(position) => Some(position),
+            SeekFrom::Current(by) => self.position.checked_add_signed(by),
+            SeekFrom::End(by) => self.content.bytes().checked_add_signed(by),
+        };
+        self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
+        Ok(self.position)
+    }
+}

@@ -1,0 +1,204 @@
+//! Derives how one model is run from the configuration, its header and the machine's memory.
+
+use bizra_backends::edge::built_in::BuiltInSettings;
+use bizra_backends::edge::catalogue::{EngineRole, FoundModel};
+use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::models::tuning::Tuning;
+use bizra_config::{EdgeConfig, ModelSettings, Speculation};
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::memory::ModelMemory;
+use bizra_domain::inference::route::is_same_model;
+use bizra_domain::inference::{KeepAlive, Sampling};
+use bizra_engine::generate::GenerateLimits;
+use bizra_engine::peek::Peek;
+
+/// Most tokens of one input to an encoder in llama.cpp, whose buffers grow with the square of it.
+const ENCODER_CONTEXT_MAX: usize = 2048;
+
+/// The settings of all models. Immutable.
+#[derive(Debug)]
+pub(super) struct EdgeSettings {
+    pub(super) config: EdgeConfig,
+    /// Main memory for all loaded models, in bytes.
+    pub(super) ram_bytes: u64,
+    /// Limits of a request in the built-in engine.
+    pub(super) limits: GenerateLimits,
+    /// As it was at the start: a running engine cannot change it.
+    pub(super) tuning: Tuning,
+}
+
+/// llama.cpp, if it runs the model in its role.
+pub(super) fn server_of(seen: &FoundModel) -> Option<&LlamaServerSettings> {
+    seen.server.as_deref().filter(|_| seen.role != EngineRole::BuiltIn)
+}
+
+fn applies(settings: &ModelSettings, seen: &FoundModel) -> bool {
+    seen.aliases.iter().chain([&seen.name]).any(|name| is_same_model(name, &settings.name))
+}
+
+impl EdgeSettings {
+    fn of(&self, seen: &FoundModel) -> Option<&ModelSettings> {
+        self.config.model_settings.iter().find(|it| applies(it, seen))
+    }
+
+    /// The names in `model_settings` that none of `models` has.
+    pub(super) fn unmatched(&self, models: &[FoundModel]) -> Vec<&str> {
+        let all = self.config.model_settings.iter();
+        all.filter(|it| !models.iter().any(|seen| applies(it, seen)))
+            .map(|it| it.name.as_str())
+            .collect()
+    }
+
+    /// Requests that compute at once. The built-in engine uses every core for each.
+    pub(super) fn parallel(&self, server: Option<&LlamaServerSettings>) -> usize {
+        server.map_or(self.config.parallel.max(1), |server| server.parallel)
+    }
+
+    /// The idle time of a model, unless a request sets another.
+    pub(super) fn keep_alive(&self, seen: &FoundModel) -> KeepAlive {
+        KeepAlive::of_seconds(
+            self.of(seen).and_then(|it| it.idle_seconds).unwrap_or(self.config.idle_seconds) as f64,
+        )
+    }
+
+    /// `asked` with the model's defaults filled in; `None` if that changes nothing.
+    pub(super) fn sampling(&self, seen: &FoundModel, asked: &Sampling) -> Option<Sampling> {
+        let own = self.of(seen)?;
+        let filled = Sampling {
+            temperature: asked.temperature.or(own.temperature),
+            top_k: asked.top_k.or(own.top_k),
+            top_p: asked.top_p.or(own.top_p),
+            min_p: asked.min_p.or(own.min_p),
+            repeat_penalty: asked.repeat_penalty.or(own.repeat_penalty),
+            presence_penalty: asked.presence_penalty.or(own.presence_penalty),
+            ..asked.clone()
+        };
+        (filled != *asked).then_some(filled)
+    }
+
+    /// Speculative decoding in llama.cpp, which cannot combine it with images.
+    pub(super) fn speculation(&self, seen: &FoundModel) -> Speculation {
+        let can =
+            seen.role == EngineRole::Main && seen.projector.is_none() && seen.serves(Form::Chat);
+        match server_of(seen).filter(|_| can).map_or(Speculation::None, |it| it.speculation) {
+            Speculation::Auto => self.tuning.speculation(seen),
+            chosen => chosen,
+        }
+    }
+
+    /// Whether both engines would answer alike on the CPU, so that speed may decide. Only llama.cpp separates reasoning.
+    pub(super) fn has_choice(&self, seen: &FoundModel) -> bool {
+        let is_plain = seen.peek.as_ref().is_ok_and(|it| {
+            it.form == Form::Chat
+                && it.needs_server.is_none()
+                && it.no_chat.is_none()
+                && !it.reasons
+        });
+        let is_tuned = self
+            .of(seen)
+            .is_some_and(|it| it.kv_cache_type.is_some() || !it.engine_args.is_empty());
+        // Otherwise the engines would evict each other.
+        let own = FoundModel { role: EngineRole::BuiltIn, ..seen.clone() };
+        let both_fit =
+            self.charged_bytes(seen).saturating_add(self.charged_bytes(&own)) <= self.ram_bytes;
+        is_plain
+            && !is_tuned
+            && both_fit
+            && self.speculation(seen) == Speculation::None
+            && server_of(seen).is_some_and(|it| it.is_optional && it.gpu_bytes == 0)
+    }
+
+    /// Whether the built-in engine gives `tokens` of prompt and answer as much room as the model's main engine.
+    pub(super) fn fits_built_in(&self, seen: &FoundModel, tokens: usize) -> bool {
+        seen.peek.as_ref().is_ok_and(|peek| {
+            tokens.min(self.context_tokens(seen, peek))
+                <= self.built_in(seen, peek).limits.context_tokens_max
+        })
+    }
+
+    pub(super) fn memory(&self, seen: &FoundModel) -> ModelMemory {
+        ModelMemory::new(self.ram_bytes, server_of(seen).map_or(0, |it| it.gpu_bytes))
+    }
+
+    fn token_bytes(&self, seen: &FoundModel, peek: &Peek) -> u64 {
+        let (_, block_bytes) =
+            self.of(seen).and_then(|it| it.kv_cache_type).unwrap_or_default().layout();
+        peek.token_bytes.saturating_mul(block_bytes) / 64
+    }
+
+    fn weights_bytes(seen: &FoundModel, peek: &Peek) -> u64 {
+        peek.weights_bytes
+            + seen.projector.as_ref().filter(|_| server_of(seen).is_some()).map_or(0, |it| it.bytes)
+    }
+
+    /// Tokens of prompt and answer together, or of one input to an encoder.
+    pub(super) fn context_tokens(&self, seen: &FoundModel, peek: &Peek) -> usize {
+        let chosen = match (self.of(seen).and_then(|it| it.context), server_of(seen)) {
+            (_, None) if peek.form.is_task() => peek.context_length,
+            (Some(tokens), _) => tokens,
+            (None, None) => self.limits.context_tokens_max,
+            (None, Some(_)) if peek.form.is_task() => ENCODER_CONTEXT_MAX,
+            (None, Some(_)) => self.memory(seen).context_tokens(
+                Self::weights_bytes(seen, peek),
+                self.token_bytes(seen, peek),
+                peek.context_length,
+            ),
+        };
+        chosen.min(peek.context_length)
+    }
+
+    /// Bytes of the weights, and in llama.cpp of the KV cache.
+    pub(super) fn loaded_bytes(&self, seen: &FoundModel, peek: &Peek) -> u64 {
+        let context = server_of(seen).map_or(0, |_| self.context_tokens(seen, peek)) as u64;
+        Self::weights_bytes(seen, peek)
+            .saturating_add(context.saturating_mul(self.token_bytes(seen, peek)))
+    }
+
+    /// The model's share of [`Self::ram_bytes`].
+    pub(super) fn charged_bytes(&self, seen: &FoundModel) -> u64 {
+        seen.peek
+            .as_ref()
+            .map_or(0, |peek| self.memory(seen).charged_bytes(self.loaded_bytes(seen, peek)))
+    }
+
+    /// The settings of llama.cpp for a model that it runs. It offloads as many layers as fit beside this context.
+    pub(super) fn server(&self, seen: &FoundModel, peek: &Peek) -> Option<LlamaServerSettings> {
+        let (server, own) = (server_of(seen)?, self.of(seen).cloned().unwrap_or_default());
+        Some(LlamaServerSettings {
+            context_tokens: self.context_tokens(seen, peek),
+            projector: seen.projector.as_ref().map(|projector| projector.path.clone()),
+            speculation: self.speculation(seen),
+            threads: own.threads.unwrap_or(server.threads),
+            kv_cache_type: own.kv_cache_type.unwrap_or_default(),
+            args: own.engine_args,
+            form: peek.form,
+            has_template: peek.has_template,
+            ..server.clone()
+        })
+    }
+
+    /// The settings of the built-in engine. Its process may take twice what the weights and the requests need, which is
+    /// more than any did, and what the program itself takes.
+    pub(super) fn built_in(&self, seen: &FoundModel, peek: &Peek) -> BuiltInSettings {
+        let own = self.of(seen);
+        let context_tokens_max =
+            own.and_then(|it| it.context).unwrap_or(self.limits.context_tokens_max);
+        let tokens =
+            peek.context_length.min(context_tokens_max) * self.parallel(seen.server.as_deref());
+        // It keeps numbers of four bytes, where llama.cpp has two; an encoder keeps its weights so as well.
+        let sessions = (tokens as u64).saturating_mul(peek.token_bytes).saturating_mul(2);
+        let weights = peek
+            .parameters
+            .filter(|_| peek.form.is_task())
+            .map_or(peek.weights_bytes, |count| count.saturating_mul(4));
+        BuiltInSettings {
+            memory_bytes: weights
+                .saturating_add(sessions)
+                .saturating_mul(2)
+                .saturating_add(1 << 30),
+            limits: GenerateLimits { context_tokens_max, ..self.limits },
+            threads: own.and_then(|it| it.threads),
+            is_encoder: peek.form.is_task(),
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Copies models from other members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_backends::models::plan::Members;
+use bizra_domain::gossip::wire::{COPY, CopyPiece, CopyRequest};
+use bizra_domain::model_store::index::{ModelRecord, clean};
+use bizra_domain::model_store::{ModelName, Sha256};
+use bizra_p2p::FrameStream;
+use bizra_p2p::link::{PeerLink, PeerPlace};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use tokio::time::timeout;
+
+/// Time limit for a member's first frame.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// The members that can be reached.
+#[derive(Debug)]
+pub(super) struct MemberLinks(pub(super) Vec<PeerPlace>);
+
+impl MemberLinks {
+    fn links(&self) -> Vec<Arc<PeerLink>> {
+        self.0.iter().filter_map(PeerPlace::link).collect()
+    }
+}
+
+async fn ask(link: &PeerLink, request: &CopyRequest) -> Result<(CopyPiece, FrameStream), String> {
+    let asked =
+        timeout(ANSWER_WAIT, link.network.ask(&link.peer_id, &link.addresses, COPY, request)).await;
+    asked.map_err(|_| "it does not answer".to_owned())?.map_err(|error| error.to_string())
+}
+
+fn data(piece: CopyPiece) -> Option<Vec<u8>> {
+    let CopyPiece::Data(text) = piece else { return None };
+    BASE64_STANDARD.decode(text).ok().filter(|bytes| !bytes.is_empty())
+}
+
+impl Members for MemberLinks {
+    fn find<'m>(
+        &'m self,
+        name: &'m ModelName,
+        from: Option<&'m str>,
+    ) -> BoxFuture<'m, Result<(String, ModelRecord), String>> {
+        Box::pin(async move {
+            let is_meant = |link: &Arc<PeerLink>| {
+                from.is_none_or(|it| {
+                    link.name == it
+                        || it.len() >= 8 && link.public_key.node_id().to_hex().starts_with(it)
+                })
+            };
+            let mut refusal = "no such member can be reached; see bizra peers".to_owned();
+            for link in self.links().into_iter().filter(is_meant) {
+                let reason = match ask(&link, &CopyRequest::Record(name.to_string())).await {
+                    Ok((CopyPiece::Record(record), _)) => return Ok((link.name.clone(), *record)),
+                    Ok((CopyPiece::Refused(reason), _)) | Err(reason) => clean(&reason),
+                    Ok(_) => "it sent something else".to_owned(),
+                };
+                refusal = format!("{name} cannot be copied from {}: {reason}", link.name);
+            }
+            Err(refusal)
+        })
+    }
+
+    fn read(
+        &self,
+        sha256: Sha256,
+        offset: u64,
+    ) -> BoxFuture<'_, Option<(String, BoxStream<'static, Vec<u8>>)>> {
+        Box::pin(async move {
+            for link in self.links() {
+                let Ok((first, frames)) = ask(&link, &CopyRequest::File { sha256, offset }).await
+                else {
+                    continue;
+                };
+                let Some(first) = data(first) else { continue };
+                let rest = stream::unfold(frames, |mut frames| async move {
+                    Some((data(frames.receive().await.ok()?)?, frames))
+                });
+                return Some((link.name.clone(), stream::iter([first]).chain(rest).boxed()));
+            }
+            None
+        })
+    }
+}

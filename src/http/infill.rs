@@ -1,0 +1,187 @@
+//! `/infill`: fill-in-the-middle as llama.cpp's editor plugins ask for it.
+
+use axum::Json;
+use axum::response::{IntoResponse, Response};
+use bizra_domain::inference::conversation::Form;
+use bizra_domain::inference::request::RawRequest;
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::json::JsonText;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use crate::http::body::{Body, read_as};
+use crate::http::error::ApiError;
+use crate::http::error_shape::ErrorShape;
+use crate::http::generation::{Asked, Finished, Generation, ResponseEncoder, event};
+use crate::http::openai::shape::{CompletionParts, OpenAiProof};
+use crate::http::parameters::GenerationParameters;
+use crate::http::router::{Class, RateLimit, RouteGroup, TimeLimit, group};
+
+/// Parameters that the plugins always send and that are not applied; the response names those that were given.
+const IGNORED: [&str; 3] = ["samplers", "n_indent", "t_max_predict_ms"];
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    vec![group(Class::Act, RateLimit::Act, TimeLimit::Generate, [routes!(infill)]).for_keys()]
+}
+
+/// A gap in a file. Takes the sampling parameters of `/v1/completions` as well.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(examples(json!({ "input_prefix": "def add(a, b):\n    ", "input_suffix": "\n", "n_predict": 16 })))]
+pub(in crate::http) struct InfillRequest {
+    /// The text before the gap.
+    input_prefix: String,
+    /// The text after the gap.
+    input_suffix: String,
+    /// Text at the start of the gap, usually the current line.
+    prompt: Option<String>,
+    /// Other files, which the model reads first.
+    input_extra: Option<Vec<InfillChunk>>,
+    /// Most tokens to generate; 0 generates nothing.
+    n_predict: Option<i32>,
+    /// A code model. With `auto`, or without, it is the first that can fill in the middle.
+    #[schema(min_length = 1, max_length = 256)]
+    model: Option<String>,
+    /// Whether to send server-sent events.
+    stream: Option<bool>,
+}
+
+/// Context from another file.
+#[derive(Debug, Deserialize, ToSchema)]
+pub(in crate::http) struct InfillChunk {
+    /// Its path.
+    filename: Option<String>,
+    /// Its text.
+    text: String,
+}
+
+/// The text of the gap, or the last event of a stream.
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub(in crate::http) struct InfillResponse {
+    /// The text; empty at the end of a stream.
+    content: String,
+    /// Whether nothing follows.
+    stop: bool,
+    /// `eos`, `word` or `limit`.
+    stop_type: &'static str,
+    /// The model that answered.
+    model: String,
+    /// Tokens of the prompt.
+    tokens_evaluated: usize,
+    /// Tokens generated.
+    tokens_predicted: usize,
+    /// Parameters of the request that were not applied.
+    ignored: Vec<&'static str>,
+    /// The proof; `null` if nothing was generated.
+    #[schema(required)]
+    bizra: Option<OpenAiProof>,
+}
+
+/// Fills in the text between a prefix and a suffix, for llama.cpp's clients.
+#[utoipa::path(
+    post,
+    path = "/infill",
+    request_body = InfillRequest,
+    responses(
+        (status = 200, content((InfillResponse = "application/json"), ("text/event-stream"))),
+        (status = 403, description = "The gates refused the prompt or the answer, or the host or origin is not allowed."),
+        (status = 404, description = "There is no such model."),
+        (status = 507, description = "There is too little room on the disk (`DISK_FULL`)."),
+    ),
+)]
+pub(super) async fn infill(
+    generation: Generation,
+    Body(body): Body<Map<String, Value>>,
+) -> Result<Response, ApiError> {
+    let body = Value::Object(body);
+    let request: InfillRequest = read_as(&body)?;
+    let how = GenerationParameters::read(&body, &[&IGNORED[..], &["n_predict"]].concat())?;
+    let ignored = IGNORED.into_iter().filter(|name| !body[name].is_null()).collect();
+    // The plugins send this to warm llama.cpp's prompt cache.
+    if request.n_predict == Some(0) {
+        return Ok(Json(InfillResponse {
+            stop: true,
+            stop_type: "limit",
+            ignored,
+            ..InfillResponse::default()
+        })
+        .into_response());
+    }
+    let extra = request.input_extra.into_iter().flatten().map(|chunk| {
+        format!(
+            "--- {} ---\n{}\n--- end ---\n\n",
+            chunk.filename.as_deref().unwrap_or("snippet"),
+            chunk.text
+        )
+    });
+    let prompt = extra.chain([request.input_prefix]).chain(request.prompt).collect();
+    let raw = how.fill(RawRequest {
+        prompt,
+        suffix: Some(request.input_suffix),
+        form: Form::Infill,
+        ..RawRequest::default()
+    })?;
+    let raw = RawRequest { max_tokens: request.n_predict.map(i64::from).or(raw.max_tokens), ..raw };
+    generation
+        .answer(Asked::of_client(raw, request.model, request.stream), InfillEncoder { ignored })
+        .await
+}
+
+#[derive(Debug)]
+struct InfillEncoder {
+    ignored: Vec<&'static str>,
+}
+
+impl InfillEncoder {
+    fn response(&self, finished: Finished) -> InfillResponse {
+        let has_matched = finished.answer.generated.stop_sequence.is_some();
+        let parts = CompletionParts::from(finished);
+        InfillResponse {
+            content: parts.text,
+            stop: true,
+            stop_type: if parts.finish_reason == "length" {
+                "limit"
+            } else if has_matched {
+                "word"
+            } else {
+                "eos"
+            },
+            model: parts.model,
+            tokens_evaluated: parts.prompt_tokens,
+            tokens_predicted: parts.completion_tokens,
+            ignored: self.ignored.clone(),
+            bizra: Some(parts.proof),
+        }
+    }
+}
+
+impl ResponseEncoder for InfillEncoder {
+    fn encode(&mut self, finished: Finished) -> JsonText {
+        JsonText::of(&self.response(finished))
+    }
+
+    fn start(&mut self, _: EnvelopeId) -> String {
+        String::new()
+    }
+
+    fn text_delta(&mut self, text: String) -> String {
+        event(None, &json!({ "content": text, "stop": false }))
+    }
+
+    fn finish(&mut self, finished: Finished) -> String {
+        event(None, &json!(InfillResponse { content: String::new(), ..self.response(finished) }))
+    }
+
+    fn error(&mut self, error: ApiError) -> String {
+        event(None, &ErrorShape::OpenAi.render(&error, "").1)
+    }
+
+    fn map_error(&self, error: ApiError) -> ApiError {
+        match error.details() {
+            Some("$.prompt") => error.with_details("$.input_prefix"),
+            Some("$.suffix") => error.with_details("$.model"),
+            _ => error,
+        }
+    }
+}

@@ -1,0 +1,402 @@
+//! A live node's own models: embeddings, rerank, fill-in-the-middle, idle time, settings, shards and damage.
+
+use std::fs;
+use std::path::Path;
+
+use bizra_backends::models::ModelStore;
+use bizra_config::{Config, Engine, ModelSettings};
+use bizra_omega::node::{self, Node};
+use candle_core::quantized::gguf_file;
+use serde_json::{Value, json};
+
+use crate::engines::engines;
+use crate::live::{self, Client, SECOND};
+use crate::models::hub::{MODEL, name};
+use crate::support::tiny_bert::{self, CONTEXT, WIDTH};
+use crate::support::tiny_gguf::{Tiny, split, tokens};
+use crate::{ledger, python};
+
+/// A node, and its owner's client for paths from the root.
+pub(crate) async fn start(config: Config) -> (Node, Client) {
+    let dir = config.node.data_dir.clone();
+    let node = node::start(config).await.unwrap();
+    let client = Client::new(node.address(), &dir).at_root();
+    (node, client)
+}
+
+pub(crate) async fn ok(client: &Client, path: &str, body: Value) -> Value {
+    let (status, answer) = client.post(path, &body).await;
+    assert_eq!(status, 200, "{path} {body}: {answer}");
+    answer
+}
+
+pub(crate) fn put(dir: &Path, name: &str, bytes: &[u8]) {
+    fs::create_dir_all(dir.join("models")).unwrap();
+    fs::write(dir.join("models").join(name), bytes).unwrap();
+}
+
+pub(crate) fn numbers(vector: &Value) -> Vec<f64> {
+    serde_json::from_value(vector.clone()).unwrap()
+}
+
+pub(crate) fn dot(a: &Value, b: &Value) -> f64 {
+    numbers(a).iter().zip(numbers(b)).map(|(a, b)| a * b).sum()
+}
+
+async fn loaded(client: &Client) -> Vec<Value> {
+    let (_, listed) = client.get("/api/ps").await;
+    listed["models"].as_array().unwrap().iter().map(|it| it["name"].clone()).collect()
+}
+
+pub(crate) async fn until(what: &str, is_done: impl AsyncFn() -> bool) {
+    let looks = async {
+        while !is_done().await {
+            tokio::time::sleep(SECOND / 50).await;
+        }
+    };
+    tokio::time::timeout(60 * SECOND, looks).await.expect(what);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn embeddings_need_a_model_and_never_hide_what_was_cut() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, client) = start(live::config(dir.path())).await;
+    let (status, refusal) = client.post("/v1/embeddings", &json!({ "input": "a" })).await;
+    assert!(
+        status == 400 && refusal.to_string().contains("bizra models pull all-minilm"),
+        "{refusal}"
+    );
+
+    tiny_bert::install(dir.path(), "encoder");
+    let inputs: Vec<String> = (1..=40).map(|count| "ab ".repeat(count % 20 + 1)).collect();
+    let all = ok(&client, "/api/embed", json!({ "input": inputs })).await;
+    assert_eq!(
+        all["prompt_eval_count"],
+        inputs.iter().map(|it| it.len() / 3 * 2 + 2).sum::<usize>()
+    );
+    for at in [0, 17, 39] {
+        let one =
+            ok(&client, "/api/embeddings", json!({ "model": "encoder", "prompt": inputs[at] }))
+                .await;
+        assert!(
+            dot(&one["embedding"], &all["embeddings"][at]) > 0.999_999,
+            "a batch changes nothing"
+        );
+        assert!(dot(&one["embedding"], &all["embeddings"][(at + 5) % 40]) < 0.9999);
+    }
+    ok(&client, "/api/embed", json!({ "input": ["a", ""] })).await;
+    let short = ok(&client, "/v1/embeddings", json!({ "input": inputs[0], "dimensions": 4 })).await;
+    let short = &short["data"][0]["embedding"];
+    assert!(numbers(short).len() == 4 && (dot(short, short) - 1.0).abs() < 1e-5, "{short}");
+    assert_eq!(
+        client.post("/v1/embeddings", &json!({ "input": "a", "dimensions": WIDTH + 1 })).await.0,
+        400
+    );
+
+    let long = "a ".repeat(CONTEXT - 1);
+    for path in ["/v1/embeddings", "/api/embed"] {
+        assert_eq!(
+            ok(&client, path, json!({ "input": &long[2..], "truncate": false })).await["bizra"]["truncated"],
+            false
+        );
+        let (status, refusal) =
+            client.post(path, &json!({ "input": ["a", long], "truncate": false })).await;
+        assert!(status == 400 && refusal.to_string().contains("49 tokens"), "{refusal}");
+    }
+    let cut = ok(&client, "/v1/embeddings", json!({ "input": long.repeat(1000) })).await;
+    assert_eq!(
+        (&cut["usage"]["prompt_tokens"], &cut["bizra"]["truncated"]),
+        (&json!(CONTEXT), &json!(true))
+    );
+
+    // An encoder is no default for prompts, and no chat model embeds.
+    assert_eq!(
+        ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await["model"],
+        "bizra-demo"
+    );
+    for (path, model) in [
+        ("/v1/embeddings", "bizra-demo"),
+        ("/v1/completions", "encoder"),
+        ("/v1/rerank", "encoder"),
+    ] {
+        let body = match path {
+            "/v1/rerank" => json!({ "model": model, "query": "a", "documents": ["b"] }),
+            _ => json!({ "model": model, "input": "a", "prompt": "a" }),
+        };
+        assert_eq!(client.post(path, &body).await.1["error"]["code"], "MODEL_UNABLE", "{path}");
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn documents_are_ranked_best_first() {
+    let dir = tempfile::tempdir().unwrap();
+    tiny_bert::install(dir.path(), "reranker");
+    let (node, client) = start(live::config(dir.path())).await;
+    let documents = ["one", "two words", "and a third"];
+    let all = ok(&client, "/v1/rerank", json!({ "query": "q", "documents": documents })).await;
+    let scores: Vec<f64> = all["results"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| it["relevance_score"].as_f64().unwrap())
+        .collect();
+    assert!(scores.len() == 3 && scores.is_sorted_by(|a, b| a > b), "{all}");
+    let reversed: Vec<_> = documents.iter().rev().map(|text| json!({ "text": text })).collect();
+    let best = ok(
+        &client,
+        "/v2/rerank",
+        json!({ "query": "q", "documents": reversed, "top_n": 1, "return_documents": true }),
+    )
+    .await;
+    let index = all["results"][0]["index"].as_u64().unwrap() as usize;
+    assert_eq!(best["results"].as_array().unwrap().len(), 1);
+    assert_eq!(
+        (&best["results"][0]["index"], &best["results"][0]["document"]["text"]),
+        (&json!(2 - index), &json!(documents[index]))
+    );
+    let repeated = json!({ "query": "q ".repeat(50_000), "documents": vec!["a"; 50] });
+    let (status, refusal) = client.post("/v1/rerank", &repeated).await;
+    assert!(status == 400 && refusal.to_string().contains("once for each"), "{refusal}");
+    node.shutdown().await;
+}
+
+/// A model whose three control tokens are those of fill-in-the-middle.
+pub(crate) fn coder() -> Vec<u8> {
+    let id = |back: usize| gguf_file::Value::U32((tokens().len() - back) as u32);
+    Tiny::new("llama")
+        .with("general.name", gguf_file::Value::String("coder".into()))
+        .with("tokenizer.ggml.fim_pre_token_id", id(3))
+        .with("tokenizer.ggml.fim_suf_token_id", id(2))
+        .with("tokenizer.ggml.fim_mid_token_id", id(1))
+        .bytes()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gap_is_filled_from_both_sides_at_every_endpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    put(dir.path(), "coder.gguf", &coder());
+    let (node, client) = start(live::config(dir.path())).await;
+    let complete = async |prompt: &str, suffix: &str| {
+        ok(
+            &client,
+            "/v1/completions",
+            json!({ "prompt": prompt, "suffix": suffix, "max_tokens": 6, "temperature": 0 }),
+        )
+        .await
+    };
+    let (filled, by_hand) = (
+        complete("x = ", "; y").await,
+        complete("<|endoftext|>x = <|im_start|>; y<|im_end|>", "").await,
+    );
+    let text = &by_hand["choices"][0]["text"];
+    assert_eq!((&filled["choices"][0]["text"], &filled["usage"]), (text, &by_hand["usage"]));
+    assert!(filled["bizra"]["envelope"]["payload"]["suffix_hash"].is_string());
+    let plugin = json!({ "input_prefix": "x", "prompt": " = ", "input_suffix": "; y", "n_predict": 6, "temperature": 0, "n_indent": 4 });
+    let plugin = ok(&client, "/infill", plugin).await;
+    assert_eq!((&plugin["content"], &plugin["ignored"]), (text, &json!(["n_indent"])));
+    let mut ollama = json!({ "prompt": "x = ", "suffix": "; y", "stream": false, "options": { "num_predict": 6, "temperature": 0 } });
+    assert_eq!(&ok(&client, "/api/generate", ollama.clone()).await["response"], text);
+    ollama["model"] = "bizra-demo".into();
+    let (status, refusal) = client.post("/api/generate", &ollama).await;
+    assert!(status == 400 && refusal.to_string().contains("fill in the middle"), "{refusal}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_models_are_unloaded_and_keep_alive_is_obeyed() {
+    let dir = tempfile::tempdir().unwrap();
+    put(dir.path(), "story.gguf", MODEL);
+    tiny_bert::install(dir.path(), "encoder");
+    let mut config = live::config(dir.path());
+    config.inference.edge.idle_seconds = 1;
+    let (node, client) = start(config).await;
+    // As Ollama's own client sends it.
+    let keep = async |time: Value| {
+        ok(
+            &client,
+            "/api/generate",
+            json!({ "model": "story", "prompt": "", "system": "", "keep_alive": time }),
+        )
+        .await
+    };
+    let story = keep(json!(-1)).await;
+    assert_eq!(story["done_reason"], "load");
+    ok(&client, "/v1/embeddings", json!({ "input": "a" })).await;
+    until("the encoder is unloaded", async || engines(dir.path()).len() == 1).await;
+    assert_eq!(loaded(&client).await, [story["model"].clone()]);
+
+    keep(json!("1h30m")).await;
+    let expiry: jiff::Timestamp =
+        client.get("/api/ps").await.1["models"][0]["expires_at"].as_str().unwrap().parse().unwrap();
+    assert!(
+        (85..=90).contains(&expiry.duration_since(jiff::Timestamp::now()).as_mins()),
+        "{expiry}"
+    );
+    assert_eq!(keep(json!(0)).await["done_reason"], "unload");
+    assert!(loaded(&client).await.is_empty());
+    let once = json!({ "model": "story", "prompt": "a", "stream": false, "keep_alive": "0s", "options": { "num_predict": 2 } });
+    ok(&client, "/api/generate", once).await;
+    until("no engine is left", async || engines(dir.path()).is_empty()).await;
+    let owner = Client::new(node.address(), dir.path());
+    let key = ledger::key(&owner, "k", json!({ "requests_per_minute": 1 })).await;
+    let keyed = Client::with_token(node.address(), &key).at_root();
+    for status in [200, 429] {
+        let unload = json!({ "model": "story", "keep_alive": 0 });
+        assert_eq!(keyed.post("/api/generate", &unload).await.0, status);
+    }
+    assert_eq!(client.get("/readyz").await.0, 200);
+    for (body, status) in [
+        (json!({ "model": "absent" }), 404),
+        (json!({ "model": "story", "keep_alive": "soon" }), 400),
+    ] {
+        assert_eq!(client.post("/api/generate", &body).await.0, status, "{body}");
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_apply_to_their_model_and_appear_in_the_proof() {
+    let dir = tempfile::tempdir().unwrap();
+    put(dir.path(), "story.gguf", MODEL);
+    let mut config = live::config(dir.path());
+    config.inference.edge.model_settings = vec![ModelSettings {
+        name: "Story".into(),
+        context: Some(256),
+        temperature: Some(0.0),
+        ..Default::default()
+    }];
+    let (node, client) = start(config).await;
+    let ask = async |model: &str, temperature: Value| {
+        let answer = ok(&client, "/v1/completions", json!({ "model": model, "prompt": "Once", "max_tokens": 24, "temperature": temperature })).await;
+        answer["bizra"]["envelope"]["payload"].clone()
+    };
+    let (default, greedy) = (ask("story", Value::Null).await, ask("story", json!(0)).await);
+    assert_eq!(
+        (&default["text"], default["parameters"]["temperature"].as_f64()),
+        (&greedy["text"], Some(0.0))
+    );
+    assert_eq!(ask("story", json!(1.5)).await["parameters"]["temperature"], 1.5);
+    let (_, refusal) = client
+        .post("/v1/completions", &json!({ "model": "story", "prompt": "a b ".repeat(200) }))
+        .await;
+    assert!(refusal.to_string().contains("the context holds 256"), "{refusal}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_digest_covers_every_shard_and_only_a_model_is_the_default() {
+    let dir = tempfile::tempdir().unwrap();
+    let [first, mut second] = split(&Tiny::new("llama").bytes());
+    put(dir.path(), "m-00001-of-00002.gguf", &first);
+    put(dir.path(), "m-00002-of-00002.gguf", &second);
+    // All of these are newer.
+    put(dir.path(), "lone-00001-of-00002.gguf", &first);
+    put(dir.path(), "renamed.gguf", &first);
+    put(dir.path(), "vision.gguf", &Tiny::new("clip").bytes());
+    let digest = async |second: &[u8]| {
+        let (node, client) = start(live::config(dir.path())).await;
+        let answer =
+            ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await;
+        assert_eq!(
+            answer["system_fingerprint"],
+            format!("blake3:{}", blake3::hash(&[&first, second].concat()))
+        );
+        let listed = client.get("/api/v1/inference/models").await.1;
+        let usable =
+            listed["models"].as_array().unwrap().iter().filter(|it| it["available"] == true);
+        assert_eq!(
+            (usable.count(), listed["models"].as_array().unwrap().len()),
+            (2, 5),
+            "{listed}"
+        );
+        node.shutdown().await;
+    };
+    digest(&second).await;
+    let at = second.len() - 100;
+    second[at] ^= 1;
+    put(dir.path(), "m-00002-of-00002.gguf", &second);
+    digest(&second).await;
+
+    let other = tempfile::tempdir().unwrap();
+    let import = |file: &str| {
+        ModelStore::new(other.path(), 0).import(
+            &dir.path().join("models").join(file),
+            None,
+            &Default::default(),
+            false,
+            1,
+            &|_| {},
+        )
+    };
+    let installed = import("m-00001-of-00002.gguf").unwrap();
+    assert_eq!(
+        (installed.name.as_str(), installed.bytes),
+        ("m", (first.len() + second.len()) as u64)
+    );
+    assert!(
+        import("m-00002-of-00002.gguf").unwrap_err().to_string().contains("give the first one")
+    );
+    assert!(
+        import("lone-00001-of-00002.gguf")
+            .unwrap_err()
+            .to_string()
+            .contains("lone-00002-of-00002.gguf is missing")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_model_is_refused_without_anybody_verifying_it() {
+    let (dir, mut damaged) = (tempfile::tempdir().unwrap(), MODEL.to_vec());
+    let file = dir.path().join("story.gguf");
+    fs::write(&file, MODEL).unwrap();
+    let import = || {
+        ModelStore::new(dir.path(), 0)
+            .import(&file, Some(name("story")), &Default::default(), false, 1, &|_| {})
+            .unwrap()
+    };
+    damaged[MODEL.len() / 2] ^= 1;
+    let body = json!({ "prompt": "a", "max_tokens": 1 });
+    // Before its first load, and after it.
+    for _ in 0..2 {
+        fs::write(import().path, &damaged).unwrap();
+        let (node, client) = start(live::config(dir.path())).await;
+        let (status, refusal) = client.post("/v1/completions", &body).await;
+        assert!(
+            status == 503 && refusal.to_string().contains("bizra models import FILE --name story"),
+            "{refusal}"
+        );
+        import();
+        assert_eq!(ok(&client, "/v1/completions", body.clone()).await["model"], "story");
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn auto_passes_over_a_slower_llama_cpp_where_both_can_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    put(dir.path(), "story.gguf", MODEL);
+    let mut config = live::config(dir.path());
+    config.inference.edge.llama_server = Some(python::script("slow_server.py"));
+    let short = json!({ "prompt": "Once", "max_tokens": 1 });
+    let with_grammar = json!({ "prompt": "Once", "max_tokens": 1, "grammar": "root ::= \"a\"" });
+    let once = MODEL.len() as u64 * 2;
+    for (engine, memory_bytes, body, expected) in [
+        (Engine::Auto, 0, &short, "bizra-omega"),
+        (Engine::Auto, once, &short, "llama.cpp"),
+        (Engine::Auto, 0, &with_grammar, "llama.cpp"),
+        (Engine::LlamaServer, 0, &short, "llama.cpp"),
+    ] {
+        (config.inference.edge.engine, config.inference.edge.memory_bytes) = (engine, memory_bytes);
+        let (node, client) = start(config.clone()).await;
+        let answer = ok(&client, "/v1/completions", body.clone()).await;
+        assert!(
+            answer["bizra"]["envelope"]["payload"]["engine"]
+                .as_str()
+                .unwrap()
+                .starts_with(expected),
+            "{answer}"
+        );
+        node.shutdown().await;
+    }
+}

@@ -1,0 +1,335 @@
+//! Models from their publishers on the hub, in both engines and in a real Ollama.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
+
+use bizra_backends::models::engine;
+use bizra_config::ModelServerConfig;
+use bizra_domain::engine_build::Build;
+use candle_core::quantized::gguf_file;
+use serde_json::{Value, json};
+use tokio::process::{Child, Command};
+
+use super::{LlamaCpp, config_with_engine, fetched};
+use crate::live::programs::BIZRA;
+use crate::live::{self, Client, SECOND};
+use crate::models::repository::release;
+use crate::models::serving::{coder, dot, numbers, ok, put, start, until};
+use crate::support::tiny_gguf::Tiny;
+
+const SIMILAR: [&str; 2] = ["How do I refill my car?", "The automobile needs fuel."];
+
+/// Pulls a model from the hub, and returns the path of its file.
+async fn pull(dir: &Path, name: &str) -> String {
+    // With the environment, which may name a mirror.
+    let output = Command::new(BIZRA.as_str())
+        .args(["models", "pull", name, "--json"])
+        .env("BIZRA_DATA_DIR", dir)
+        .output()
+        .await;
+    let (code, out, errors) = live::told(output.unwrap());
+    assert_eq!(code, 0, "{out}{errors}");
+    serde_json::from_str::<Value>(&out).unwrap()["path"].as_str().unwrap().to_owned()
+}
+
+fn quiet(program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// The same GGUF file without a metadata entry.
+fn without(path: &str, key: &str) -> Vec<u8> {
+    let mut bytes = fs::read(path).unwrap();
+    let at = bytes.windows(key.len()).position(|it| it == key.as_bytes()).unwrap();
+    bytes[at] = b'x';
+    bytes
+}
+
+fn engine_of(answer: &Value) -> &str {
+    answer["bizra"]["envelope"]["payload"]["engine"].as_str().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn a_converted_model_computes_what_transformers_does() {
+    // transformers 5.17 in float32, at revision 12fd25f.
+    const LOGPROBS: [f64; 6] = [-10.6386, -5.5258, -8.6533, -0.6339, -2.3865, -0.0481];
+    const TEXT: &str = " orange, and yellow. These colors are the most common and";
+    let dir = tempfile::tempdir().unwrap();
+    pull(dir.path(), "hf.co/HuggingFaceTB/SmolLM2-135M-Instruct:F16").await;
+    let (node, client) = start(config_with_engine(dir.path())).await;
+    let prompt = "The three primary colours are red,";
+    let greedy = ok(
+        &client,
+        "/v1/completions",
+        json!({ "prompt": prompt, "max_tokens": 12, "temperature": 0 }),
+    )
+    .await;
+    assert!(engine_of(&greedy).starts_with("llama.cpp"));
+    assert_eq!(greedy["choices"][0]["text"], TEXT);
+    let echo = ok(
+        &client,
+        "/v1/completions",
+        json!({ "prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0 }),
+    )
+    .await;
+    let ours = &echo["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap()[1..];
+    assert!(
+        ours.len() == 6
+            && ours
+                .iter()
+                .zip(LOGPROBS)
+                .all(|(ours, theirs)| (ours.as_f64().unwrap() - theirs).abs() < 0.02),
+        "{ours:?}"
+    );
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn encoders_match_their_references_in_both_engines() {
+    let dir = tempfile::tempdir().unwrap();
+    let embedder = pull(dir.path(), "all-minilm").await;
+    let reranker = pull(dir.path(), "ms-marco-minilm").await;
+    // As other converters write them, which only llama.cpp runs.
+    put(dir.path(), "foreign.gguf", &without(&embedder, "tokenizer.huggingface.json"));
+    put(dir.path(), "foreign-reranker.gguf", &without(&reranker, "tokenizer.huggingface.json"));
+    let (node, client) = start(config_with_engine(dir.path())).await;
+    let long = "many words here ".repeat(100);
+    for model in ["all-minilm", "foreign"] {
+        let both = ok(&client, "/api/embed", json!({ "model": model, "input": SIMILAR })).await;
+        assert!(
+            (dot(&both["embeddings"][0], &both["embeddings"][1]) - 0.41).abs() < 0.01,
+            "{model}"
+        );
+        assert_eq!(both["prompt_eval_count"], 17);
+        let cut = ok(&client, "/api/embed", json!({ "model": model, "input": [long, long] })).await;
+        assert!(
+            (500..=512).contains(&cut["prompt_eval_count"].as_u64().unwrap())
+                && cut["bizra"]["truncated"] == true,
+            "{model}"
+        );
+        assert_eq!(
+            client
+                .post("/api/embed", &json!({ "model": model, "input": long, "truncate": false }))
+                .await
+                .0,
+            400
+        );
+    }
+    // The example of the model's card.
+    let documents = [
+        "Berlin is well known for its museums.",
+        "Berlin had a population of 3,520,031 registered inhabitants in an area of 891.82 square kilometers.",
+    ];
+    let mut body = json!({ "model": "ms-marco-minilm", "query": "How many people live in Berlin?", "documents": documents });
+    let ranked = ok(&client, "/v1/rerank", body.clone()).await;
+    assert_eq!(ranked["results"].as_array().unwrap().len(), 2);
+    for (result, (index, score)) in
+        ranked["results"].as_array().unwrap().iter().zip([(1, 8.607), (0, -4.320)])
+    {
+        assert!(
+            result["index"] == index
+                && (result["relevance_score"].as_f64().unwrap() - score).abs() < 0.01,
+            "{ranked}"
+        );
+    }
+    body["model"] = "foreign-reranker".into();
+    assert_eq!(ok(&client, "/v1/rerank", body).await["results"][0]["index"], 1);
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
+    let dir = tempfile::tempdir().unwrap();
+    let base = dir.path().join("base.gguf");
+    fs::write(&base, without(&fetched("BIZRA_TEST_MODEL"), "tokenizer.chat_template")).unwrap();
+    put(dir.path(), "coder.gguf", &coder());
+    let mut split =
+        quiet(Path::new(&fetched("BIZRA_TEST_LLAMA_SERVER")).with_file_name("llama-gguf-split"));
+    assert!(
+        split
+            .args(["--split-max-tensors", "100"])
+            .arg(&base)
+            .arg(dir.path().join("models/base"))
+            .status()
+            .await
+            .unwrap()
+            .success()
+    );
+    let mut seen = Vec::new();
+    for config in [live::config(dir.path()), config_with_engine(dir.path())] {
+        let (node, client) = start(config).await;
+        let answer = ok(&client, "/v1/chat/completions", json!({ "messages": [{ "role": "user", "content": "one, two, three," }], "max_tokens": 2, "temperature": 0 })).await;
+        let filled = ok(
+            &client,
+            "/infill",
+            json!({ "input_prefix": "a", "input_suffix": "b", "n_predict": 1 }),
+        )
+        .await;
+        seen.push(
+            [
+                &answer["choices"][0]["message"]["content"],
+                &answer["usage"]["prompt_tokens"],
+                &answer["system_fingerprint"],
+                &filled["tokens_evaluated"],
+            ]
+            .map(Value::clone),
+        );
+        node.shutdown().await;
+    }
+    assert_eq!((&seen[0][0], &seen[0][1]), (&json!(" four,"), &json!(6)));
+    assert_eq!(seen[0], seen[1]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn the_start_of_a_stop_string_is_not_lost() {
+    let (peer, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
+    let mut config = config_with_engine(dir.path());
+    config.inference.edge.model = Some(peer.model.clone().into());
+    config.inference.openai = vec![ModelServerConfig {
+        name: "peer".into(),
+        url: peer.url.clone(),
+        ..Default::default()
+    }];
+    let (node, client) = start(config).await;
+    for tier in ["edge", "local"] {
+        for (stop, max_tokens, text, reason, tokens) in [
+            (" five, six", 3, " four, five", "length", 3),
+            ("ive, s", 50, " four, f", "stop", 5),
+            (" four", 50, "", "stop", 1),
+        ] {
+            let body = json!({ "prompt": "one, two, three,", "stop": stop, "max_tokens": max_tokens, "temperature": 0, "bizra": { "tier": tier } });
+            let answer = ok(&client, "/v1/completions", body).await;
+            let (choice, usage) = (&answer["choices"][0], &answer["usage"]);
+            assert_eq!(
+                json!([
+                    choice["text"],
+                    choice["finish_reason"],
+                    usage["prompt_tokens"],
+                    usage["completion_tokens"]
+                ]),
+                json!([text, reason, 6, tokens]),
+                "{tier}"
+            );
+        }
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn a_new_engine_is_used_without_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    // A pre-tokenizer that llama.cpp knows and the built-in engine does not.
+    put(
+        dir.path(),
+        "foreign.gguf",
+        &Tiny::new("llama")
+            .with("tokenizer.ggml.pre", gguf_file::Value::String("falcon".into()))
+            .bytes(),
+    );
+    // A process, so that it has no PATH.
+    let node = live::Process::start(dir.path()).await;
+    let client = node.client().at_root();
+    // Random weights may choose a byte that is no UTF-8, for which llama.cpp answers 500.
+    let grammar = r#"root ::= "a""#;
+    let body = json!({ "model": "foreign", "prompt": "a", "max_tokens": 1, "grammar": grammar });
+    let (status, refusal) = client.post("/v1/completions", &body).await;
+    assert!(status == 503 && refusal.to_string().contains("run bizra engine install"), "{refusal}");
+    let server = release(&format!("exec {} \"$@\"", fetched("BIZRA_TEST_LLAMA_SERVER"))).await;
+    let mut config = live::config(dir.path());
+    config.inference.models.engine_releases = format!("{}/files/releases", server.url);
+    engine::install(&config, Some(Build::Cpu), Arc::new(|_| {})).await.unwrap();
+    assert!(engine_of(&ok(&client, "/v1/completions", body).await).starts_with("llama.cpp"));
+    assert_eq!(client.get("/api/v1/inference/backends").await.1["backends"][0]["parallel"], 4);
+}
+
+/// Ollama, with its models in `dir`.
+async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, String) {
+    let address =
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let command = || {
+        let mut command = quiet(fetched("BIZRA_TEST_OLLAMA"));
+        command
+            .env("OLLAMA_HOST", &address)
+            .env("HOME", dir)
+            .env("OLLAMA_MODELS", dir.join("ollama"));
+        command
+    };
+    let server = command().arg("serve").spawn().unwrap();
+    let ready = async {
+        while !command().arg("list").status().await.unwrap().success() {
+            tokio::time::sleep(SECOND / 10).await;
+        }
+    };
+    tokio::time::timeout(60 * SECOND, ready).await.expect("it starts");
+    for (name, file) in models {
+        fs::write(dir.join("Modelfile"), format!("FROM {file}")).unwrap();
+        assert!(
+            command().args(["create", name]).current_dir(dir).status().await.unwrap().success(),
+            "{name}"
+        );
+    }
+    (server, format!("http://{address}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn ollama_gets_the_context_that_a_prompt_needs_and_embeds() {
+    let (theirs, ours) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let embedder = pull(theirs.path(), "all-minilm").await;
+    let long = theirs.path().join("long.gguf");
+    fs::write(
+        &long,
+        Tiny { head_width: 32, ..Tiny::new("llama") }
+            .with("llama.context_length", gguf_file::Value::U32(16_384))
+            .bytes(),
+    )
+    .unwrap();
+    let (_server, url) =
+        ollama(theirs.path(), &[("long", long.to_str().unwrap()), ("minilm", &embedder)]).await;
+    let mut config = live::config(ours.path());
+    config.inference.ollama.url.clone_from(&url);
+    let (node, client) = start(config).await;
+    let running = async || {
+        Client::with_token(&url[7..], "").at_root().get("/api/ps").await.1["models"].clone()
+    };
+
+    // One token for each letter: seven times what the node estimates.
+    let ask = async |tokens: usize| {
+        let prompt = "z".repeat(tokens);
+        let body = json!({ "model": "long", "prompt": prompt, "max_tokens": 1, "temperature": 0 });
+        client.post("/v1/completions", &body).await
+    };
+    for (tokens, context) in [(5000, 8192), (10, 8192), (9000, 16_384)] {
+        let (status, answer) = ask(tokens).await;
+        assert_eq!(
+            (status, answer["usage"]["prompt_tokens"].as_u64()),
+            (200, Some(tokens as u64)),
+            "{answer}"
+        );
+        assert_eq!(running().await[0]["context_length"], context);
+    }
+    assert_eq!(ask(17_000).await.1["error"]["code"], "context_length_exceeded");
+    ok(&client, "/api/generate", json!({ "model": "long", "keep_alive": 0 })).await;
+
+    let both = ok(&client, "/api/embed", json!({ "input": SIMILAR })).await;
+    assert!(both["model"] == "minilm:latest" && numbers(&both["embeddings"][0]).len() == 384);
+    assert!((dot(&both["embeddings"][0], &both["embeddings"][1]) - 0.41).abs() < 0.01);
+    until("Ollama unloads it", async || !running().await.to_string().contains("long:latest")).await;
+    let mut body = json!({ "input": "many words here ".repeat(100) });
+    assert_eq!(ok(&client, "/v1/embeddings", body.clone()).await["bizra"]["truncated"], true);
+    body["truncate"] = false.into();
+    assert_eq!(
+        client.post("/v1/embeddings", &body).await.1["error"]["code"],
+        "context_length_exceeded"
+    );
+    ok(&client, "/api/generate", json!({ "model": "minilm", "keep_alive": 0 })).await;
+    node.shutdown().await;
+}
