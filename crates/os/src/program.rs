@@ -30,7 +30,9 @@ pub fn find_sibling(name: &str) -> Option<PathBuf> {
 /// The same command, which gets this signal when the thread that starts it ends, where `setpriv` of
 /// util-linux can say so.
 pub fn bound_to_this_thread(command: Command, signal: &str) -> Command {
-    let Some(setpriv) = find(Path::new("setpriv")) else { return command };
+    // A service may have no PATH, and its engines must not outlive it either.
+    let setpriv = ["setpriv", "/usr/bin/setpriv"].into_iter().find_map(|it| find(Path::new(it)));
+    let Some(setpriv) = setpriv else { return command };
     let mut bound = Command::new(setpriv);
     bound.args(["--pdeathsig", signal, "--"]).arg(command.get_program()).args(command.get_args());
     let given = command.get_envs().filter_map(|(name, value)| Some((name, value?)));

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
 use super::{LlamaCpp, config_with_engine, fetched};
+use crate::engines::engines;
 use crate::live::programs::BIZRA;
 use crate::live::{self, Client, SECOND};
 use crate::models::repository::release;
@@ -248,6 +249,8 @@ async fn a_new_engine_is_used_without_a_restart() {
     engine::install(&config, Some(Build::Cpu), Arc::new(|_| {})).await.unwrap();
     assert!(engine_of(&ok(&client, "/v1/completions", body).await).starts_with("llama.cpp"));
     assert_eq!(client.get("/api/v1/inference/backends").await.1["backends"][0]["parallel"], 4);
+    drop(node);
+    until("the engine ends with its killed node", async || engines(dir.path()).is_empty()).await;
 }
 
 /// Ollama, with its models in `dir`.
