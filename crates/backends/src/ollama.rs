@@ -352,7 +352,7 @@ struct Tag {
     digest: Option<String>,
     #[serde(default)]
     details: Details,
-    /// Of a loaded model, as the rest.
+    /// Set only for a loaded model, as are the fields below.
     #[serde(default)]
     size: u64,
     #[serde(default)]

@@ -42,7 +42,7 @@ pub struct OpenAiServer {
     can: Arc<Can>,
 }
 
-/// What the server was found to take. It is asked again after a restart of the node.
+/// Features that the server was found to accept. Probed again after a restart of the node.
 #[derive(Debug)]
 struct Can {
     stream: AtomicBool,

@@ -209,7 +209,7 @@ pub struct InferenceRequest {
     /// Wishes for how the model is run.
     #[serde(skip)]
     pub load: LoadOptions,
-    /// Who says the prompt. A prompt of the assistant is the beginning of the answer, which continues it.
+    /// Role of the prompt. A prompt of the assistant is the beginning of the answer, which continues it.
     pub prompt_role: Role,
     /// The call whose result the prompt is; only of a [`Role::Tool`].
     pub call_id: Option<String>,
@@ -435,7 +435,7 @@ impl ModelInfo {
         !self.forms.is_empty() && self.forms.iter().all(|form| form.is_task())
     }
 
-    /// Its abilities in the words of Ollama's `/api/show`, and `rerank`.
+    /// Capabilities in the words of Ollama's `/api/show`, and `rerank`.
     pub fn capabilities(&self) -> Vec<&'static str> {
         let has = |form| self.forms.contains(&form);
         let all = [

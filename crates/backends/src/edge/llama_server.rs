@@ -108,7 +108,7 @@ pub struct LlamaServerSettings {
 const PARALLEL: usize = 4;
 
 impl LlamaServerSettings {
-    /// How the configuration wants it started: the one that it names, what `bizra engine install`
+    /// Settings for the program that the configuration names, what `bizra engine install`
     /// brought to `data_dir`, or that of the `PATH`. `None` where the built-in engine serves.
     #[must_use]
     pub fn from_config(config: &EdgeConfig, data_dir: &Path) -> Option<Self> {

@@ -67,7 +67,7 @@ const CONDA_WAIT: Duration = Duration::from_secs(2 * 3600);
 pub struct ListedEngine {
     /// `llama.cpp` or `built-in`.
     pub name: &'static str,
-    /// Its version, or the reason why it does not start.
+    /// The version, or the reason why it does not start.
     pub build: Result<String, String>,
     /// The program; `None` of the built-in engine.
     pub path: Option<PathBuf>,

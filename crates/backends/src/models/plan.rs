@@ -91,7 +91,7 @@ pub(super) struct TreeEntry {
     /// Git object id.
     #[serde(default)]
     oid: String,
-    /// Of large files: `oid` is their SHA-256.
+    /// Git LFS metadata of a large file; `oid` is its SHA-256.
     #[serde(default)]
     lfs: Value,
 }

@@ -205,7 +205,7 @@ pub enum CopyRequest {
     Record(String),
     /// A file of an installed model.
     File {
-        /// Its digest.
+        /// Digest of the file.
         sha256: Sha256,
         /// The first byte that is wanted.
         offset: u64,

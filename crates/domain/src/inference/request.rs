@@ -77,7 +77,7 @@ pub struct RawRequest {
     /// Wishes for how the model is run.
     #[serde(skip)]
     pub load: LoadOptions,
-    /// Who says the prompt.
+    /// Role of the prompt.
     pub prompt_role: Role,
     /// The call whose result it is.
     pub call_id: Option<String>,

@@ -80,7 +80,7 @@ pub enum ChoiceError {
     TooLarge {
         /// The smallest quantization.
         smallest: String,
-        /// Its size.
+        /// Size of that quantization.
         bytes: u64,
         /// Main and GPU memory together.
         memory_bytes: u64,
