@@ -168,6 +168,11 @@ impl Sha256 {
         bytes::from_hex(text).map(Self)
     }
 
+    /// Reads `sha256:` and the hex digits, as registries write a digest.
+    pub fn from_digest(text: &str) -> Option<Self> {
+        Self::from_hex(text.strip_prefix("sha256:")?).ok()
+    }
+
     /// 64 lower-case hex digits.
     pub fn to_hex(&self) -> String {
         bytes::to_hex(&self.0)

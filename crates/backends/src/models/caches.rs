@@ -126,7 +126,7 @@ fn of_manifest(root: &Path, path: &Path) -> Option<CachedModel> {
     let layer = |kind: &str| {
         let kind = format!("application/vnd.ollama.image.{kind}");
         let layer = manifest["layers"].as_array()?.iter().find(|it| it["mediaType"] == kind)?;
-        let sha256 = Sha256::from_hex(layer["digest"].as_str()?.strip_prefix("sha256:")?).ok()?;
+        let sha256 = Sha256::from_digest(layer["digest"].as_str()?)?;
         Some(root.join(format!("blobs/sha256-{sha256}")))
     };
     let mut segments = path.iter().rev().map(|it| it.to_str());

@@ -352,10 +352,7 @@ fn archives(build: Build, releases: &[Release]) -> Result<Vec<PlannedFile>, Stri
         let names: Vec<&str> = assets.iter().map(|asset| asset.name.as_str()).collect();
         let wanted = build.assets(OS, ARCH, tag_name, &names);
         let file = |asset: &Asset| {
-            let sha256 = asset
-                .digest
-                .as_deref()
-                .and_then(|it| Sha256::from_hex(it.strip_prefix("sha256:")?).ok());
+            let sha256 = asset.digest.as_deref().and_then(Sha256::from_digest);
             let blob = Blob {
                 sha256: sha256.ok_or_else(|| format!("{} has no SHA-256", clip(&asset.name)))?,
                 bytes: asset.size.min(UNPACKED_BYTES_MAX),
