@@ -86,7 +86,10 @@ async fn answer(
     loop {
         match answer.next().await? {
             AnswerPart::Text(piece) => text.push_str(&piece),
-            AnswerPart::Prompt(_) | AnswerPart::Thought(_) | AnswerPart::CallToken => {}
+            AnswerPart::Prompt(_)
+            | AnswerPart::Prefix(_)
+            | AnswerPart::Thought(_)
+            | AnswerPart::CallToken => {}
             AnswerPart::End(end) => {
                 let is_ended = end.finish_reason == FinishReason::Stop;
                 return Ok((ClaimedAnswer { text, is_ended }, end.logprobs));

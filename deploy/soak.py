@@ -36,7 +36,7 @@ SETTINGS = {
     "BIZRA_STORE__LOG_DAYS_MAX": "30",
     "BIZRA_INFERENCE__OLLAMA__URL": "http://127.0.0.1:9",
 }
-ACTORS = ["identity", "gate-chain", "envelope", "edge", "inference-router", "pattern-memory", "audit", "http"]
+ACTORS = ["store", "identity", "gate-chain", "envelope", "edge", "inference-router", "pattern-memory", "audit", "http"]
 
 
 class Node:

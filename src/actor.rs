@@ -1,20 +1,21 @@
 //! What every actor is: the [`Actor`] trait, and the runner that runs one on ractor.
 //!
 //! The runner does for all actors what none should do by itself: it skips work nobody waits for,
-//! carries the caller's deadline and span, measures, answers heartbeats, injects faults, and
-//! waits for handed-on work when the actor stops. An actor is then its state and its answers.
+//! carries the caller's deadline and span, measures, answers heartbeats and injects faults. An actor
+//! is then its state and its answers.
 //!
-//! A panic in work that an actor handed on is a failure of that actor: it ends at its next message or
-//! heartbeat, and its supervisor hears why. Work inside such work runs with [`run_blocking`] or
-//! [`in_order`], which let a panic through.
+//! Spawned work belongs to the incarnation. It is aborted with it, unless it is a durable write, and
+//! the supervisor sees when it is overdue. A panic in it fails the actor at its next message or
+//! heartbeat; [`run_blocking`] and [`in_order`] let a panic through to it.
 
 use std::any::Any;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -23,10 +24,11 @@ use prometheus_client::metrics::histogram::Histogram;
 use ractor::{ActorCell, ActorProcessingErr, ActorRef};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::messages::addr::{ActorMessage, ActorName, Deadline, Delivery, Mail, Permit};
+use crate::messages::addr::{ActorMessage, ActorName, Deadline, Delivery, Mail, Permit, Reply};
 use crate::messages::supervisor::{ActorInfo, Fault, HandledMessages};
 use crate::metrics::{AddrMeter, Metrics};
 use crate::trace;
@@ -85,28 +87,29 @@ pub trait Actor: Send + Sync + Sized + 'static {
         async { Ok(()) }
     }
 
-    /// Puts things in order before a graceful end, when every message and all work that was handed
-    /// on is done. `is_ordered` says whether its supervisor told it to end; otherwise it stopped by
-    /// itself, and the next incarnation is on its way. Not called when the actor fails or is killed.
+    /// Cleans up before a graceful end. With `is_ordered` its supervisor told it to end, and all
+    /// messages and spawned work are done; otherwise it stopped by itself, its work is aborted, and the
+    /// next incarnation is on its way. Not called when the actor fails or is killed.
     fn stop(&self, state: &mut Self::State, is_ordered: bool) -> impl Future<Output = ()> + Send {
         let _ = (state, is_ordered);
         async {}
     }
 
-    /// The processes that it keeps, if it is one that does.
-    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
+    /// The child processes of an incarnation. The state must keep the value alive.
+    fn processes(state: &Self::State) -> Option<Arc<dyn ChildProcesses>> {
+        let _ = state;
         None
     }
 }
 
-/// Engines or agents that an actor keeps, and that outlive its incarnations. Its supervisor shows and kills them without
-/// asking the actor, which may hang.
+/// Engines or agents of one incarnation. The supervisor shows and kills them without asking the actor,
+/// which may hang.
 pub trait ChildProcesses: Send + Sync {
-    /// How each stands.
+    /// The state of each.
     fn list(&self) -> Vec<ActorInfo>;
 
-    /// Kills the one of this name, or all, as a crash would.
-    fn kill(&self, name: Option<&str>);
+    /// Kills the one of this name, as a crash would.
+    fn kill(&self, name: &str);
 }
 
 /// What a handler gets with each message: its deadline, its place in the mailbox, and a way to run longer
@@ -114,6 +117,7 @@ pub trait ChildProcesses: Send + Sync {
 #[derive(Debug)]
 pub struct MessageContext {
     actor: ActorName,
+    kind: &'static str,
     deadline: Deadline,
     permit: Permit,
     heartbeat: Arc<Heartbeat>,
@@ -125,45 +129,64 @@ impl MessageContext {
         self.deadline
     }
 
-    /// Runs `work` beside the actor. It keeps the message's place in the queue until it ends, so
-    /// that the address stays bounded, and a graceful stop waits for it. If it panics, the actor
-    /// fails.
+    /// State of this call that the caller keeps across incarnations, so that the next one can resume
+    /// where this one was aborted. Starts as the default; every attempt at a call must ask for the same `T`.
+    pub fn call_state<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.permit.call_state()
+    }
+
+    /// Runs `work` beside the actor. It holds the message's permit, so that the mailbox stays
+    /// bounded, and an ordered stop waits for it.
+    ///
+    /// It is aborted when the incarnation ends, and an idempotent message then goes to the next one.
+    /// If it panics or runs well past the deadline, the actor is restarted; so work that waits for
+    /// something outside the node belongs in [`unless_abandoned`](crate::messages::addr::unless_abandoned).
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
-        self.spawn_boxed(Box::pin(work));
+        self.spawn_boxed(Box::pin(work), false);
+    }
+
+    /// As [`MessageContext::spawn`], for a write that must not be cut in half: it runs to its end and
+    /// answers, whatever becomes of the incarnation. If it is overdue, that is reported and nothing is
+    /// restarted.
+    pub fn spawn_durable(self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(work), true);
+    }
+
+    /// Answers with the result of blocking `work`, otherwise as [`MessageContext::spawn`]. A thread cannot be
+    /// aborted: a restart frees the caller and the permit, and leaves the thread behind.
+    pub fn spawn_blocking<T: Send + 'static>(
+        self,
+        reply: Reply<T>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) {
+        self.spawn(async move { reply.send(run_blocking(work).await) });
     }
 
     /// Not generic, or the code of a task would be compiled for each kind of message.
-    fn spawn_boxed(self, work: BoxFuture<'static, ()>) {
-        let span = tracing::Span::current();
-        let Self { actor, permit, heartbeat, .. } = self;
-        let work = actor.calling(work);
+    fn spawn_boxed(self, work: BoxFuture<'static, ()>, is_durable: bool) {
+        let Self { actor, kind, deadline, permit, heartbeat } = self;
+        let tracked =
+            heartbeat.track(SpawnedWork { kind, is_durable, deadline: deadline.instant() });
         let tasks = heartbeat.tasks.clone();
-        tasks.spawn(
-            async move {
-                if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
-                    heartbeat.lose(&*panic);
+        let task = async move {
+            let mut work = std::pin::pin!(AssertUnwindSafe(actor.calling(work)).catch_unwind());
+            tokio::select! {
+                biased;
+                () = heartbeat.ended.cancelled() => {
+                    if is_durable {
+                        drop((permit, tracked));
+                        // The panic hook logs a panic, and no actor is left to fail.
+                        let _ = work.await;
+                        return;
+                    }
+                    // Before `work` drops the reply, which wakes the caller.
+                    permit.abort();
                 }
-                drop(permit);
+                ended = &mut work => ended.unwrap_or_else(|panic| heartbeat.lose(&*panic)),
             }
-            .instrument(span),
-        );
-    }
-
-    /// Runs CPU-bound `work` on the blocking threads, otherwise as [`MessageContext::spawn`].
-    pub fn spawn_blocking(self, work: impl FnOnce() + Send + 'static) {
-        self.spawn_blocking_boxed(Box::new(work));
-    }
-
-    fn spawn_blocking_boxed(self, work: Box<dyn FnOnce() + Send>) {
-        let span = tracing::Span::current();
-        let Self { permit, heartbeat, .. } = self;
-        let tasks = heartbeat.tasks.clone();
-        tasks.spawn_blocking(move || {
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| span.in_scope(work))) {
-                heartbeat.lose(&*panic);
-            }
-            drop(permit);
-        });
+            drop((permit, tracked));
+        };
+        tasks.spawn(task.in_current_span());
     }
 
     /// Tells the heartbeat that this handler takes long on purpose, for at most `limit`.
@@ -174,7 +197,8 @@ impl MessageContext {
 
 /// Runs CPU-bound `work` on the blocking threads. A panic in it goes on here.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    joined(tokio::task::spawn_blocking(work).await).await
+    let span = tracing::Span::current();
+    joined(tokio::task::spawn_blocking(move || span.in_scope(work)).await).await
 }
 
 /// What parts of a batch came to, put together in the order of their numbers. A panic in one goes on
@@ -215,14 +239,67 @@ pub(crate) struct Heartbeat {
     returned_error: AtomicBool,
     /// Whether the supervisor told it to stop.
     was_ordered: AtomicBool,
-    /// Work handed on. A graceful stop waits for it.
+    /// Spawned work. An ordered stop waits for it.
     tasks: TaskTracker,
+    /// The same by the order of spawning, with the last number given. At most as many as the mailbox holds.
+    work: Mutex<(u64, BTreeMap<u64, SpawnedWork>)>,
+    /// Cancelled when the incarnation ends.
+    ended: CancellationToken,
+    /// Weak, so that leftover work does not keep processes alive.
+    processes: OnceLock<Weak<dyn ChildProcesses>>,
     /// What the first panic in such work said.
     lost: OnceLock<String>,
     start: OnceLock<Instant>,
 }
 
+/// Work that an incarnation has spawned and that has not ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SpawnedWork {
+    /// Kind of its message.
+    pub(crate) kind: &'static str,
+    pub(crate) is_durable: bool,
+    pub(crate) deadline: Instant,
+}
+
+/// Removes spawned work from its heartbeat when dropped.
+#[derive(Debug)]
+struct TrackedWork(Arc<Heartbeat>, u64);
+
+impl Drop for TrackedWork {
+    fn drop(&mut self) {
+        self.0.work().1.remove(&self.1);
+    }
+}
+
 impl Heartbeat {
+    fn work(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, SpawnedWork>)> {
+        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn track(self: &Arc<Self>, work: SpawnedWork) -> TrackedWork {
+        let (last, all) = &mut *self.work();
+        *last += 1;
+        all.insert(*last, work);
+        TrackedWork(Arc::clone(self), *last)
+    }
+
+    /// The oldest work whose deadline has passed, with its number. Durable writes come last.
+    pub(crate) fn overdue(&self) -> Option<(u64, SpawnedWork)> {
+        let (now, work) = (Instant::now(), self.work());
+        let overdue = work.1.iter().filter(|(_, work)| work.deadline < now);
+        overdue.map(|(number, work)| (*number, *work)).min_by_key(|(_, work)| work.is_durable)
+    }
+
+    /// Aborts the spawned work.
+    pub(crate) fn end(&self) {
+        self.ended.cancel();
+    }
+
+    /// The child processes, while the state of the incarnation lives.
+    pub(crate) fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
+        self.processes.get()?.upgrade()
+    }
+
     /// Shows life.
     pub(crate) fn beat(&self) {
         self.beats.fetch_add(1, Ordering::Relaxed);
@@ -363,6 +440,8 @@ struct MessageKind {
 /// The state of an [`ActorRunner`]: the actor's own, and what the runner keeps beside it.
 #[derive(Debug)]
 pub(crate) struct RunnerState<S> {
+    /// Aborts the spawned work. First, so that no work sees what the end of `inner` does.
+    _ends: DropGuard,
     inner: S,
     kinds: Vec<MessageKind>,
     wait_seconds: Histogram,
@@ -397,6 +476,7 @@ impl<A: Actor> ActorRunner<A> {
         self.heartbeat.kind.store(place + 1, Ordering::Relaxed);
         let context = MessageContext {
             actor: self.name.clone(),
+            kind: state.kinds[place].name,
             deadline,
             permit,
             heartbeat: self.heartbeat.clone(),
@@ -451,8 +531,12 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
     ) -> Result<Self::State, ActorProcessingErr> {
         announce(myself.get_cell());
         let inner = self.actor.start().await?;
+        if let Some(processes) = A::processes(&inner) {
+            let _ = self.heartbeat.processes.set(Arc::downgrade(&processes));
+        }
         self.heartbeat.beat();
         Ok(RunnerState {
+            _ends: self.heartbeat.ended.clone().drop_guard(),
             inner,
             kinds: Vec::new(),
             wait_seconds: self.metrics.wait_seconds(self.name.as_str()),
@@ -491,9 +575,13 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
         _: ActorRef<Self::Msg>,
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        self.heartbeat.tasks.close();
-        self.heartbeat.tasks.wait().await;
         let is_ordered = self.heartbeat.was_ordered.load(Ordering::Acquire);
+        if is_ordered {
+            self.heartbeat.tasks.close();
+            self.heartbeat.tasks.wait().await;
+        }
+        // Callers wait for the next incarnation, which must not wait for a long answer.
+        self.heartbeat.end();
         self.actor.stop(&mut state.inner, is_ordered).await;
         Ok(())
     }

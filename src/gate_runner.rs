@@ -1,11 +1,10 @@
 //! Judges content by the constitution in force. The gates are in `bizra_gates::gate`.
 //!
-//! Judging needs nothing but the constitution, so whoever has a [`GateRunner`] judges by itself and
-//! asks no actor. The **gate-chain** actor is for those who have none, for penalties and for reading
-//! the constitution again.
+//! The **gate-chain** actor judges prompts and answers with a [`GateRunner`]. Others that hold one read the
+//! constitution in force from it, which is an immutable snapshot.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::thread::available_parallelism;
 use std::time::Instant;
 
@@ -44,12 +43,17 @@ pub struct GateRunner {
 impl GateRunner {
     /// A runner that enforces `constitution`.
     pub fn new(constitution: Constitution, metrics: &Metrics) -> Self {
-        let cores = available_parallelism().map_or(1, std::num::NonZero::get);
         Self {
             constitution: Arc::new(ArcSwap::from_pointee(constitution)),
-            workers: Arc::new(Semaphore::new(cores)),
+            workers: workers(),
             meter: metrics.gates(&Gate::ALL.map(Gate::as_str)),
         }
+    }
+
+    /// The same with permits of its own, which no stuck judgement of this one holds.
+    #[must_use]
+    pub fn with_new_workers(&self) -> Self {
+        Self { workers: workers(), ..self.clone() }
     }
 
     /// The constitution in force.
@@ -83,18 +87,17 @@ impl GateRunner {
         self.judge(profile, Surroundings::default()).check(inputs).await
     }
 
-    /// Counts a verdict that was added to a receipt after its run.
-    pub fn count_last(&self, receipt: &Receipt) {
-        let mut passed = [0; Gate::ALL.len()];
-        count(&self.meter, receipt.verdicts().last(), &mut passed);
-        self.meter.passed(&passed);
-    }
-
     /// A judge by the constitution in force now.
     pub fn judge(&self, profile: GateProfile, around: Surroundings) -> Judge {
         let (constitution, meter) = (self.constitution(), self.meter.clone());
         Judge { constitution, profile, around, workers: Arc::clone(&self.workers), meter }
     }
+}
+
+fn workers() -> Arc<Semaphore> {
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| available_parallelism().map_or(1, usize::from));
+    Arc::new(Semaphore::new(*CORES))
 }
 
 /// Whether judging `inputs` takes less than half a millisecond, so that a handler may do it.
@@ -196,6 +199,13 @@ impl Judge {
             Receipt::refusal(self.profile, digest, content, RejectCode::RejectInternal, reason)
         })
     }
+}
+
+/// Counts a verdict that was added to a receipt after its run.
+pub fn count_last(meter: &GateMeter, receipt: &Receipt) {
+    let mut passed = [0; Gate::ALL.len()];
+    count(meter, receipt.verdicts().last(), &mut passed);
+    meter.passed(&passed);
 }
 
 /// Counts what is found at once, and what passes, which is the rule, in `passed`.

@@ -33,6 +33,7 @@ pub mod messages {
     pub mod pattern_memory;
     pub mod preferences;
     pub(crate) mod requests;
+    pub mod store;
     pub mod supervisor;
 }
 
@@ -53,6 +54,7 @@ pub mod actors {
     pub mod models;
     pub mod pattern_memory;
     pub mod preferences;
+    pub mod store;
 }
 
 /// Small I/O clients that a single actor uses. The large ones are crates.

@@ -1,7 +1,7 @@
 //! The node: which actors there are, in what order they start, and who knows whom.
 //!
-//! What must outlive a restart (the lock on the data directory, the store, the listener, the loaded
-//! model) is made here, once, and handed to the actors; everything else an incarnation makes anew.
+//! Only what must outlive a restart (the lock on the data directory, the store, the listener) is made here. Everything
+//! else an incarnation makes anew.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bizra_backends::models::ModelStore;
 use bizra_config::{Config, InferenceConfig};
+use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::federation::ProposalBounds;
 use bizra_domain::inference::Tier;
@@ -25,12 +26,11 @@ use bizra_store::audit::{AuditLog, FileLimits};
 use bizra_store::keystore::Keystore;
 use bizra_store::lock::DirLock;
 use bizra_store::{Store, StoreError, address_file};
-use embedder::{Counted, embedder};
+use embedder::{EmbeddingModel, NodeEmbedder};
 use futures_util::future::BoxFuture;
 use listener::{BoundListener, RunningListener};
 use plan::ChildPlanner;
 pub use start_error::StartError;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -38,7 +38,7 @@ use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
     agents, audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger,
-    models, pattern_memory, preferences,
+    models, pattern_memory, preferences, store,
 };
 use crate::adapters::constitution_file::read;
 use crate::adapters::webhook::Webhook;
@@ -62,6 +62,9 @@ mod start_error;
 /// Time for the actors to say who and what they are for the lines at the start.
 const INTRODUCTION_WAIT: Duration = Duration::from_secs(5);
 
+/// Time after which health reports a write of the store. No restart can free one.
+const WRITE_OVERDUE: Duration = Duration::from_secs(5);
+
 /// Prompts that one other node is given at once; it turns away what is too much for it.
 const PEER_PARALLEL: usize = 4;
 
@@ -82,9 +85,19 @@ pub struct Embedded {
     root: Root,
     handles: Handles,
     grace: Duration,
-    store: Arc<Store>,
+    store: OpenStore,
     /// Held until the store is closed.
     _lock: DirLock,
+}
+
+/// Closes the store when dropped. Without its actor, durable writes would wait for ever and keep it open.
+#[derive(Debug)]
+struct OpenStore(Arc<Store>);
+
+impl Drop for OpenStore {
+    fn drop(&mut self) {
+        self.0.close();
+    }
 }
 
 /// Starts a node: takes its data directory, binds its address, starts its actors. The passphrase of
@@ -148,8 +161,7 @@ struct NodeResources {
     keystore: Arc<Keystore>,
     constitution: Constitution,
     servers: Vec<RemoteBackend>,
-    /// Gives texts their vectors.
-    embedder: Arc<dyn Embed>,
+    embedder: Option<EmbeddingModel>,
 }
 
 impl NodeResources {
@@ -172,7 +184,7 @@ impl NodeResources {
         let keystore = keys::open(&config.node, passphrase, &store).await?;
         let file = config.gates.constitution.as_deref();
         let constitution = file.map_or_else(|| Ok(Constitution::default()), read)?;
-        let embedder = embedder(&config.embedding).await?;
+        let embedder = EmbeddingModel::of(&config.embedding).await?;
         Ok(Self { lock, store, keystore, constitution, servers, embedder })
     }
 }
@@ -189,13 +201,14 @@ async fn assemble<T>(
     let (data_dir, file) = (config.node.data_dir.clone(), config.gates.constitution.clone());
 
     let metrics = watched(config, &store);
-    let embedder: Arc<dyn Embed> = Arc::new(Counted { embedder, metrics: metrics.clone() });
     let events = Events::new(metrics.events_missed());
     events.announce([Topic::Actors, Topic::Inference, Topic::Envelopes, Topic::Findings]);
     events.announce([Topic::Federation, Topic::Consensus, Topic::Models, Topic::Patterns]);
     let plan = ChildPlanner::new(&config.supervisor, drain, &metrics, &events);
     let supervisor = Root::address(&metrics);
 
+    let store_actor = store::StoreActor { store: Arc::clone(&store) };
+    let (store_child, _) = plan.actor(store::NAME, move || store_actor.clone());
     let (identity_child, identity) = plan
         .actor(identity::NAME, move || identity::IdentityActor { keystore: Arc::clone(&keystore) });
 
@@ -247,11 +260,19 @@ async fn assemble<T>(
     let (edge_child, edge) =
         plan.worker(backend::edge::NAME, parallel, move || edge_backend.clone());
 
+    let embedder: Arc<dyn Embed> = Arc::new(NodeEmbedder {
+        model: embedder,
+        edge: edge.clone(),
+        ngrams: NgramEmbedder::default(),
+        runtime: tokio::runtime::Handle::current(),
+        metrics: metrics.clone(),
+    });
+
     let (kind, addr) = (backend::edge::NAME, edge.clone().into());
     let mut backends = vec![Backend { kind, tier: Tier::Edge, parallel, is_shared: true, addr }];
     let mut inference_children = vec![edge_child];
     for server in servers {
-        let server = server.remembering_in(&store)?;
+        let server = server.remembering_in(&store);
         let is_shared = server.is_shared() && server.tier() != Tier::Pool;
         let (kind, tier, parallel) = (server.kind(), server.tier(), server.parallel());
         let name = server.name().to_owned();
@@ -260,16 +281,15 @@ async fn assemble<T>(
         inference_children.push(child);
     }
 
-    let (places, reports, answers) = PeerPlace::all();
+    let places = PeerPlace::all();
     for place in places.clone() {
         let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(place));
         backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, is_shared: false, addr });
     }
 
-    // Made once: what it knows of its backends outlives each incarnation.
     let rules = inference_router::RoutingRules::from_config(&config.inference);
     let router_actor = InferenceRouterActor::new(
-        gates.clone(),
+        gate_chain.clone(),
         envelope.clone(),
         backends,
         rules,
@@ -293,8 +313,6 @@ async fn assemble<T>(
         gates: gates.clone(),
         store: Arc::clone(&store),
         places: places.clone(),
-        reports: Arc::new(Mutex::new(reports)),
-        answers: Arc::new(Mutex::new(answers)),
         edge,
         events: events.clone(),
         meter: metrics.federation(),
@@ -383,6 +401,7 @@ async fn assemble<T>(
         events: events.clone(),
     };
     let mut children = vec![
+        store_child,
         identity_child,
         gate_chain_child,
         envelope_child,
@@ -402,7 +421,7 @@ async fn assemble<T>(
     let settings = plan.settings();
     let root = Root::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
     let grace = Duration::from_secs(config.supervisor.shutdown_seconds).saturating_sub(drain);
-    Ok((Embedded { root, handles, grace, store, _lock: lock }, opened))
+    Ok((Embedded { root, handles, grace, store: OpenStore(store), _lock: lock }, opened))
 }
 
 impl Node {
@@ -463,7 +482,7 @@ impl Embedded {
     /// time is killed.
     pub async fn shutdown(&self) -> Exit {
         let exit = self.root.shutdown(self.grace).await;
-        let store = Arc::clone(&self.store);
+        let store = Arc::clone(&self.store.0);
         if tokio::task::spawn_blocking(move || store.close()).await.is_err() {
             warn!("the store did not close");
         }
@@ -531,6 +550,12 @@ fn watched(config: &Config, store: &Arc<Store>) -> Metrics {
 
 /// The most urgent thing about the store that makes a working node `degraded`.
 fn store_remark(store: &Store) -> Option<String> {
+    if store.writing_for() > WRITE_OVERDUE {
+        let seconds = store.writing_for().as_secs();
+        return Some(format!(
+            "the store has been busy with one write for {seconds} s; check the disk"
+        ));
+    }
     if let Some(loss) = store.loss() {
         return Some(format!(
             "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"

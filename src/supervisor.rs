@@ -45,6 +45,10 @@ const KILL_GRACE: Duration = Duration::from_secs(1);
 /// first has begun.
 const FROZEN_TURNS: u32 = 10;
 
+/// Turns of the task clock for which spawned work may be seen past its deadline before its actor counts as frozen: twice
+/// the time that a handler gets, since a caller can choose a deadline shorter than any work.
+const OVERDUE_TURNS: u64 = 2 * FROZEN_TURNS as u64;
+
 /// How a supervisor watches its children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watch {
@@ -96,6 +100,42 @@ struct Present {
     since: Instant,
     /// When the unanswered probe was sent, in turns of the task clock, and the beats counted then.
     probe: Option<(u64, u64)>,
+    overdue: Option<Overdue>,
+}
+
+/// Spawned work that a heartbeat found past its deadline.
+#[derive(Clone, Copy, Debug)]
+struct Overdue {
+    number: u64,
+    /// Turn of the task clock at which it was first found.
+    since: u64,
+    /// Whether a later heartbeat found it too. Work that ends at its deadline is found once at most.
+    is_confirmed: bool,
+}
+
+impl Present {
+    /// Kind of the message whose work is overdue.
+    fn overdue(&self) -> Option<&'static str> {
+        let (_, work) = self.live.heartbeat.overdue()?;
+        self.overdue.is_some_and(|it| it.is_confirmed).then_some(work.kind)
+    }
+
+    /// Looks for overdue work at turn `now`, and returns its kind if a restart is due.
+    fn stuck(&mut self, now: u64) -> Option<&'static str> {
+        let before = self.overdue.take();
+        let (number, work) = self.live.heartbeat.overdue()?;
+        let since = before.filter(|it| it.number == number).map(|it| it.since);
+        let (is_confirmed, since) = (since.is_some(), since.unwrap_or(now));
+        self.overdue = Some(Overdue { number, since, is_confirmed });
+        (!work.is_durable && now - since >= OVERDUE_TURNS).then_some(work.kind)
+    }
+}
+
+impl Drop for Present {
+    fn drop(&mut self) {
+        // A handler that computes for ever never drops the state that would do this.
+        self.live.heartbeat.end();
+    }
 }
 
 #[derive(Debug)]
@@ -200,7 +240,8 @@ impl Supervisor {
                     &state.clock,
                 );
                 let since = Instant::now();
-                state.present[child] = Some(Present { generation, live, since, probe: None });
+                state.present[child] =
+                    Some(Present { generation, live, since, probe: None, overdue: None });
                 self.settings
                     .metrics
                     .set_generation(self.children[child].name.as_str(), generation);
@@ -360,7 +401,7 @@ impl Supervisor {
         self.settings.watch.frozen / FROZEN_TURNS
     }
 
-    /// Asks every child for a sign of life and replaces those that gave none in time.
+    /// Probes every child, and replaces those that did not answer in time or whose work is stuck.
     fn heartbeat(
         &self,
         myself: &Myself,
@@ -369,25 +410,29 @@ impl Supervisor {
         let now = state.clock.turns();
         let mut frozen = Vec::new();
         for (child, present) in state.present.iter_mut().enumerate() {
-            let Some(Present { generation, live, probe, .. }) = present else { continue };
+            let Some(present) = present else { continue };
+            let mut reason =
+                present.stuck(now).map(|kind| format!("{kind} is stuck past its deadline"));
+            let Present { generation, live, probe, .. } = present;
             let heartbeat = &live.heartbeat;
             let beats = heartbeat.beats();
             match *probe {
                 Some((sent, before)) if before == beats => {
                     if now - sent >= u64::from(FROZEN_TURNS) - 1 && !heartbeat.is_long() {
-                        frozen.push((child, *generation));
+                        let frozen_ms = self.settings.watch.frozen.as_millis();
+                        reason = Some(format!("no sign of life for {frozen_ms} ms"));
                     }
                 }
                 _ => *probe = (live.control)(ChildCommand::Probe).then_some((now, beats)),
             }
+            frozen.extend(reason.map(|text| (child, *generation, text)));
             let (waiting, waiting_max) = self.children[child].launch.waiting();
             let name = self.children[child].name.as_str();
             self.settings.metrics.set_waiting(name, waiting, waiting_max);
         }
-        for (child, generation) in frozen {
+        for (child, generation, text) in frozen {
             self.settings.metrics.missed_probe(self.children[child].name.as_str());
             self.known.forget(child, generation).inspect(ActorCell::kill);
-            let text = format!("no sign of life for {} ms", self.settings.watch.frozen.as_millis());
             self.exited(child, generation, ExitClass::Frozen, text, myself, state)?;
         }
         Ok(())

@@ -38,7 +38,7 @@ use tree::AgentTree;
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext, joined};
 use crate::adapters::mcp::McpServer;
 use crate::adapters::texts::WebClient;
-use crate::messages::addr::{ActorName, Addr, Deadline, Reply, unless_abandoned};
+use crate::messages::addr::{ActorMessage, ActorName, Addr, Deadline, Reply, unless_abandoned};
 use crate::messages::agents::{AgentsMsg, NewAgent};
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::gate_chain::GateChainMsg;
@@ -67,7 +67,7 @@ const CALL_WAIT: Duration = Duration::from_secs(10);
 const CRASHES_MAX: usize = 3;
 
 /// The parts of the node that agents use.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AgentServices {
     /// Signs permits and receipts.
     pub identity: Addr<IdentityMsg>,
@@ -85,9 +85,28 @@ pub struct AgentServices {
 
 /// Runs agents.
 #[derive(Clone, Debug)]
-pub struct AgentsActor(Arc<PlaceService>);
+pub struct AgentsActor {
+    config: AgentsConfig,
+    limits: RequestLimits,
+    node: AgentServices,
+    /// Shared by all incarnations, since it has one writer. Each reads it from the store again.
+    journal: Arc<Journal>,
+}
 
-/// Shared by all incarnations: the journal has one writer, and compiling or starting a server takes seconds.
+/// The state of an incarnation.
+#[derive(Debug)]
+pub struct AgentsState {
+    place: Arc<PlaceService>,
+    scheduler: AbortOnDropHandle<()>,
+}
+
+impl Drop for AgentsState {
+    fn drop(&mut self) {
+        self.place.sandboxes.stop_all();
+    }
+}
+
+/// Sandboxes, tool servers and turns of one incarnation.
 #[derive(Debug)]
 struct PlaceService {
     config: AgentsConfig,
@@ -109,12 +128,18 @@ impl AgentsActor {
     /// Starts no process until an agent or a tool needs one.
     pub fn new(config: &Config, store: &Arc<Store>, node: AgentServices) -> Self {
         let (limits, config) = (config.inference.request_limits(), config.agents.clone());
+        let journal = Arc::new(Journal::new(&config, Arc::clone(store)));
+        Self { config, limits, node, journal }
+    }
+
+    fn place(&self) -> PlaceService {
+        let Self { config, limits, node, journal } = self.clone();
         let servers = config
             .mcp
             .iter()
             .map(|(name, command)| (name.clone(), McpServer::new(command.clone())));
-        Self(Arc::new(PlaceService {
-            journal: Arc::new(Journal::new(&config, Arc::clone(store))),
+        PlaceService {
+            journal,
             sandboxes: Arc::new(Sandboxes::new(&config)),
             tree: AgentTree::default(),
             kills: Mutex::default(),
@@ -125,37 +150,40 @@ impl AgentsActor {
             config,
             limits,
             node,
-        }))
+        }
     }
 }
 
 impl Actor for AgentsActor {
     type Msg = AgentsMsg;
-    type State = AbortOnDropHandle<()>;
+    type State = AgentsState;
     /// Senders wait here for a whole turn, and a kill must still get through.
     const WAITING_MAX: usize = 512;
 
     async fn start(&self) -> Result<Self::State, Failure> {
-        self.0.journal.load().await?;
-        if self.0.journal.read(|place| place.records().any(|it| it.is_active())).await
-            && let Err(error) = self.0.sandboxes.program.path().await
+        self.journal.load().await?;
+        let place = Arc::new(self.place());
+        if self.journal.read(|place| place.records().any(|it| it.is_active())).await
+            && let Err(error) = place.sandboxes.program.path().await
         {
             warn!(actor = NAME, %error, "agents are paused");
         }
-        let place = Arc::clone(&self.0);
-        Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-            tokio::join!(place.schedule(), place.receive_visitors());
-        })))
+        let scheduled = Arc::clone(&place);
+        let scheduler = tokio::spawn(async move {
+            tokio::join!(scheduled.schedule(), scheduled.receive_visitors());
+        });
+        Ok(AgentsState { place, scheduler: AbortOnDropHandle::new(scheduler) })
     }
 
     async fn handle(
         &self,
         message: AgentsMsg,
         context: MessageContext,
-        _: &mut Self::State,
+        state: &mut Self::State,
     ) -> Result<(), Failure> {
-        let place = Arc::clone(&self.0);
-        context.spawn(async move {
+        let place = Arc::clone(&state.place);
+        let is_durable = !message.is_idempotent() || matches!(message, AgentsMsg::Kill { .. });
+        let work = async move {
             match message {
                 AgentsMsg::Launch { new, reply } => answer(reply, place.launch(*new)).await,
                 AgentsMsg::List { reply } => reply.send(place.records().await),
@@ -184,15 +212,23 @@ impl Actor for AgentsActor {
                     reply.send(Box::pin(place.call_tool(&name, arguments, cause)).await);
                 }
             }
-        });
+        };
+        if is_durable {
+            context.spawn_durable(work)
+        } else {
+            context.spawn(work)
+        }
         Ok(())
     }
 
-    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
-        Some(self.0.clone())
+    fn processes(state: &AgentsState) -> Option<Arc<dyn ChildProcesses>> {
+        Some(state.place.clone())
     }
 
-    async fn check(&self, task: &mut Self::State) -> Result<(), Failure> {
+    async fn check(
+        &self,
+        AgentsState { scheduler: task, .. }: &mut AgentsState,
+    ) -> Result<(), Failure> {
         if task.is_finished() {
             task.await?;
             return Err("its scheduler ended".into());
@@ -200,7 +236,7 @@ impl Actor for AgentsActor {
         Ok(())
     }
 
-    async fn stop(&self, task: &mut Self::State, _: bool) {
+    async fn stop(&self, AgentsState { scheduler: task, .. }: &mut AgentsState, _: bool) {
         task.abort();
         let _ = task.await;
     }
@@ -214,7 +250,7 @@ impl ChildProcesses for PlaceService {
         rows
     }
 
-    fn kill(&self, name: Option<&str>) {
+    fn kill(&self, name: &str) {
         self.tree.kill(name);
         self.sandboxes.kill(name);
     }

@@ -48,7 +48,7 @@ impl Actor for AuditActor {
         match message {
             AuditMsg::Record { call, reply } => {
                 let (log, meter) = (Arc::clone(&self.log), self.meter.clone());
-                context.spawn(async move {
+                context.spawn_durable(async move {
                     let recorded = log.append(call).await;
                     meter.ended(recorded.is_ok());
                     reply.send(recorded.map_err(|error| NotRecorded(error.to_string())));

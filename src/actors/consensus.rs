@@ -29,7 +29,7 @@ use bizra_store::{ProposalKept, Store, StoreError};
 use bytes::Bytes;
 use driver::{ChainOrder, Driver};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, mpsc, oneshot};
+use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::time::timeout_at;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::debug;
@@ -52,14 +52,14 @@ pub const NAME: &str = "consensus";
 /// So long before the deadline a caller is told why nothing is decided.
 const EXPLAIN_WAIT: Duration = Duration::from_millis(500);
 
-/// What all incarnations share for the chain: callers wait on across a restart, and only one driver may sign.
+/// The part of the chain that outlives an incarnation: durable work goes on with the next driver, and only one may sign.
 #[derive(Clone, Debug)]
 pub struct ChainSetup {
     membership: Membership,
     data_dir: PathBuf,
     witness_every: Duration,
-    orders: mpsc::Sender<ChainOrder>,
-    order_receiver: Arc<Mutex<mpsc::Receiver<ChainOrder>>>,
+    /// The channel to the latest driver.
+    orders: watch::Sender<mpsc::Sender<ChainOrder>>,
     writer_lock: Arc<Mutex<()>>,
     /// Their keys, as the driver last saw them.
     validators: Arc<ArcSwap<Vec<PublicKey>>>,
@@ -69,13 +69,13 @@ impl ChainSetup {
     /// The guard against signing twice is kept in `data_dir`. `witness_every` is the least time between two
     /// checkpoints of the log that are offered.
     pub fn new(membership: Membership, data_dir: PathBuf, witness_every: Duration) -> Self {
-        let (orders, receiver) = mpsc::channel(ConsensusActor::WAITING_MAX);
+        // Closed, until the first driver starts.
+        let orders = watch::Sender::new(mpsc::channel(1).0);
         Self {
             membership,
             data_dir,
             witness_every,
             orders,
-            order_receiver: Arc::new(Mutex::new(receiver)),
             validators: Arc::default(),
             writer_lock: Arc::default(),
         }
@@ -126,8 +126,13 @@ impl Actor for ConsensusActor {
     async fn start(&self) -> Result<Self::State, Failure> {
         let height = self.store.run_blocking(Store::decisions).await?.height;
         self.meter.reached(height);
-        let driver = AbortOnDropHandle::new(tokio::spawn(Box::pin(Driver::run(self.clone()))));
-        Ok(ConsensusState { last: Arc::new(Mutex::new(height)), driver })
+        let (orders, receiver) = mpsc::channel(Self::WAITING_MAX);
+        self.chain.orders.send_replace(orders);
+        let driver = tokio::spawn(Box::pin(Driver::run(self.clone(), receiver)));
+        Ok(ConsensusState {
+            last: Arc::new(Mutex::new(height)),
+            driver: AbortOnDropHandle::new(driver),
+        })
     }
 
     async fn check(&self, state: &mut Self::State) -> Result<(), Failure> {
@@ -147,7 +152,7 @@ impl Actor for ConsensusActor {
         match message {
             ConsensusMsg::Propose { proposal, reply } => {
                 let last = Arc::clone(&state.last);
-                context.spawn(async move {
+                context.spawn_durable(async move {
                     // Goes on when the caller leaves: what was begun is decided.
                     let record = consensus.propose(*proposal, &last, deadline).await;
                     if record.is_err() {
@@ -168,27 +173,29 @@ impl Actor for ConsensusActor {
             ConsensusMsg::Status { reply } => context.spawn(async move {
                 reply.send(consensus.status(deadline).await);
             }),
-            ConsensusMsg::Found { name, threshold, instead, reply } => context.spawn(async move {
-                reply.send(consensus.found(name, threshold, instead, deadline).await);
-            }),
-            ConsensusMsg::SignDraft { id, instead, reply } => context.spawn(async move {
+            ConsensusMsg::Found { name, threshold, instead, reply } => {
+                context.spawn_durable(async move {
+                    reply.send(consensus.found(name, threshold, instead, deadline).await);
+                })
+            }
+            ConsensusMsg::SignDraft { id, instead, reply } => context.spawn_durable(async move {
                 reply.send(consensus.sign_draft(id, instead, deadline).await);
             }),
-            ConsensusMsg::Back { motion, reply } => context.spawn(async move {
+            ConsensusMsg::Back { motion, reply } => context.spawn_durable(async move {
                 reply.send(consensus.back(motion, deadline).await);
             }),
-            ConsensusMsg::Resign { reply } => context.spawn(async move {
+            ConsensusMsg::Resign { reply } => context.spawn_durable(async move {
                 reply.send(consensus.resign(deadline).await);
             }),
-            ConsensusMsg::Blocks { first, reply } => context.spawn_blocking(move || {
+            ConsensusMsg::Blocks { first, reply } => context.spawn_blocking(reply, move || {
                 let store = consensus.store;
                 let page = store.chain().and_then(|kept| {
                     kept.state.map_or(Ok(Vec::new()), |it| store.blocks(it.federation, first))
                 });
-                reply.send(page.map_err(failed));
+                page.map_err(failed)
             }),
-            ConsensusMsg::Witnessed { reply } => context.spawn_blocking(move || {
-                reply.send(consensus.store.chain().map(|kept| kept.witnessed).map_err(failed));
+            ConsensusMsg::Witnessed { reply } => context.spawn_blocking(reply, move || {
+                consensus.store.chain().map(|kept| kept.witnessed).map_err(failed)
             }),
             ConsensusMsg::Decisions { reply } => context.spawn(async move {
                 reply.send(consensus.store.run_blocking(Store::decisions).await.map_err(failed));
@@ -312,10 +319,13 @@ impl ConsensusActor {
         order: impl Fn(oneshot::Sender<T>) -> ChainOrder,
     ) -> Result<T, ConsensusError> {
         let answered = async {
+            let mut drivers = self.chain.orders.subscribe();
             loop {
                 let (reply, answer) = oneshot::channel();
-                // The receiver lives as long as the sender.
-                let _ = self.chain.orders.send(order(reply)).await;
+                let driver = drivers.borrow_and_update().clone();
+                if driver.send(order(reply)).await.is_err() {
+                    let _ = drivers.changed().await;
+                }
                 if let Ok(answer) = answer.await {
                     return answer;
                 }

@@ -123,7 +123,7 @@ impl Actor for EnvelopeActor {
         let service = Arc::clone(service);
         let deadline = context.deadline();
         match message {
-            EnvelopeMsg::Create { draft, bill, reply } => context.spawn(async move {
+            EnvelopeMsg::Create { draft, bill, reply } => context.spawn_durable(async move {
                 let sealed = service.create(*draft, bill, deadline).await;
                 service.publish_created(&sealed);
                 reply.send(sealed);
@@ -140,7 +140,7 @@ impl Actor for EnvelopeActor {
                     reply.send(reports);
                 }
             }),
-            EnvelopeMsg::Consume { bytes, reply } => context.spawn(async move {
+            EnvelopeMsg::Consume { bytes, reply } => context.spawn_durable(async move {
                 let (report, id) = service.consume(bytes, deadline).await;
                 service.publish_judged(&report, id, true);
                 reply.send(report);
@@ -151,7 +151,7 @@ impl Actor for EnvelopeActor {
             EnvelopeMsg::Log { page, reply } => context.spawn(async move {
                 reply.send(service.log(page).await);
             }),
-            EnvelopeMsg::Erase { erasure, reply } => context.spawn(async move {
+            EnvelopeMsg::Erase { erasure, reply } => context.spawn_durable(async move {
                 reply.send(service.store.erase(erasure).await.map_err(write_failed));
             }),
             EnvelopeMsg::Checkpoint { reply } => context.spawn(async move {

@@ -1,8 +1,8 @@
-//! Judges content for those who have no [`GateRunner`], punishes senders, and reads the constitution
-//! again. The gates are in `bizra_gates::gate`, the rules about standing in `bizra_gates::trust`.
+//! Judges prompts, answers and envelopes, punishes senders, and reloads the constitution. The gates are in
+//! `bizra_gates::gate`, the rules of reputation in `bizra_gates::trust`.
 //!
-//! It has no state: standings are in the store, which takes in one penalty after another, so that a
-//! restart loses none, also of what was being judged. The constitution in force belongs to the runner.
+//! Reputations are in the store. The constitution in force outlives a restart, which must not put an edited file into
+//! force unasked.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
 use tracing::{info, warn};
 
-use crate::actor::{Actor, Failure, MessageContext};
+use crate::actor::{Actor, Failure, MessageContext, run_blocking};
 use crate::adapters::constitution_file::{self, ConstitutionFileError};
 use crate::gate_runner::{GateRunner, is_quick};
 use crate::messages::addr::unless_abandoned;
@@ -39,21 +39,22 @@ pub struct GateChainActor {
 
 impl Actor for GateChainActor {
     type Msg = GateChainMsg;
-    type State = ();
+    /// A copy of the actor with worker permits of its own.
+    type State = Arc<Self>;
     const IS_CRITICAL: bool = true;
     /// 1 ms of checks of half a microsecond.
     const WAITING_MAX: usize = 2048;
     const STARTS_AT_ONCE: bool = true;
 
-    async fn start(&self) -> Result<(), Failure> {
-        Ok(())
+    async fn start(&self) -> Result<Arc<Self>, Failure> {
+        Ok(Arc::new(Self { gates: self.gates.with_new_workers(), ..self.clone() }))
     }
 
     async fn handle(
         &self,
         message: GateChainMsg,
         context: MessageContext,
-        (): &mut (),
+        chain: &mut Arc<Self>,
     ) -> Result<(), Failure> {
         match message {
             GateChainMsg::Constitution { reply } => reply.send(self.gates.constitution()),
@@ -61,7 +62,7 @@ impl Actor for GateChainActor {
                 reply.send(self.gates.check(profile, inputs).await);
             }
             GateChainMsg::Check { profile, inputs, mut reply } => {
-                let gates = self.gates.clone();
+                let gates = chain.gates.clone();
                 context.spawn(async move {
                     let judging = gates.check(profile, inputs);
                     if let Some(receipts) = unless_abandoned(&mut reply, judging).await {
@@ -69,9 +70,18 @@ impl Actor for GateChainActor {
                     }
                 });
             }
-            GateChainMsg::Admit { profile, input, mut reply } => {
-                let chain = self.clone();
+            GateChainMsg::Judge { profile, inputs, mut reply } => {
+                let judge = chain.gates.judge(profile, Surroundings::default());
                 context.spawn(async move {
+                    if let Some(receipts) = unless_abandoned(&mut reply, judge.check(inputs)).await
+                    {
+                        reply.send((Arc::clone(judge.constitution()), receipts));
+                    }
+                });
+            }
+            GateChainMsg::Admit { profile, input, mut reply } => {
+                let chain = Arc::clone(chain);
+                context.spawn_durable(async move {
                     let admit = chain.admit(profile, *input);
                     if let Some(receipt) = unless_abandoned(&mut reply, admit).await {
                         reply.send(receipt);
@@ -79,8 +89,8 @@ impl Actor for GateChainActor {
                 });
             }
             GateChainMsg::Reload { reply } => {
-                let chain = self.clone();
-                context.spawn_blocking(move || reply.send(chain.reload()));
+                let chain = Arc::clone(chain);
+                context.spawn(async move { reply.send(chain.reload().await) });
             }
         }
         Ok(())
@@ -128,9 +138,12 @@ impl GateChainActor {
         judge.refuse(input, RejectCode::RejectInternal, "the sender's standing cannot be read")
     }
 
-    fn reload(&self) -> Result<Arc<Constitution>, ReloadError> {
+    async fn reload(&self) -> Result<Arc<Constitution>, ReloadError> {
         let path = self.file.as_ref().ok_or(ReloadError::BuiltIn)?;
-        let read = constitution_file::read(path).map_err(|error| match error {
+        // Only the read blocks, so that a thread which a restart left behind cannot enforce an old file.
+        let file = path.clone();
+        let read = run_blocking(move || constitution_file::read(&file)).await;
+        let read = read.map_err(|error| match error {
             ConstitutionFileError::Read { .. } => ReloadError::File(error.to_string()),
             ConstitutionFileError::Document(error) => ReloadError::Document(error),
         })?;

@@ -9,11 +9,10 @@ use std::sync::Arc;
 use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
-use bizra_p2p::link::{BadAnswer, PeerPlace, ProvenAnswer};
+use bizra_p2p::link::PeerPlace;
 use bizra_p2p::membership::Membership;
 use bizra_store::Store;
 use members::Federation;
-use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::actor::{Actor, Failure, MessageContext};
@@ -56,10 +55,6 @@ pub struct GossipActor {
     pub membership: Membership,
     /// Where the router finds members that answer prompts.
     pub places: Vec<PeerPlace>,
-    /// What the router says of their answers; one incarnation at a time reads it.
-    pub reports: Arc<Mutex<mpsc::Receiver<BadAnswer>>>,
-    /// Their answers that can be checked; read likewise.
-    pub answers: Arc<Mutex<mpsc::Receiver<ProvenAnswer>>>,
     /// Has the models that check answers.
     pub edge: Addr<BackendMsg>,
     /// The installed models, which members may be allowed to copy.
@@ -102,9 +97,10 @@ impl Actor for GossipActor {
             connected: view.is_connected,
             peers: view.peers.len(),
         }));
+        let (reports, answers) = PeerPlace::subscribe(&self.places);
         let tasks = [
-            tokio::spawn(Arc::clone(&federation).run()),
-            tokio::spawn(Arc::clone(&federation).check_answers()),
+            tokio::spawn(Arc::clone(&federation).run(reports)),
+            tokio::spawn(Arc::clone(&federation).check_answers(answers)),
         ];
         Ok(GossipState { federation, tasks: tasks.map(AbortOnDropHandle::new) })
     }
@@ -120,32 +116,32 @@ impl Actor for GossipActor {
             GossipMsg::View { reply } => {
                 context.spawn(async move { reply.send(federation.view().await) });
             }
-            GossipMsg::Invite { seconds, uses, role, reply } => context.spawn(async move {
+            GossipMsg::Invite { seconds, uses, role, reply } => context.spawn_durable(async move {
                 reply.send(federation.invite(seconds, uses, role, deadline).await);
             }),
-            GossipMsg::Join { line, reply } => context.spawn(async move {
+            GossipMsg::Join { line, reply } => context.spawn_durable(async move {
                 reply.send(federation.join(&line, deadline).await);
             }),
-            GossipMsg::Leave { reply } => context.spawn(async move {
+            GossipMsg::Leave { reply } => context.spawn_durable(async move {
                 reply.send(federation.leave().await);
             }),
-            GossipMsg::Remove { node_id, reply } => context.spawn(async move {
+            GossipMsg::Remove { node_id, reply } => context.spawn_durable(async move {
                 reply.send(federation.remove(node_id).await);
             }),
-            GossipMsg::Block { node_id, is_blocked, reply } => context.spawn(async move {
+            GossipMsg::Block { node_id, is_blocked, reply } => context.spawn_durable(async move {
                 reply.send(federation.block(node_id, is_blocked).await);
             }),
-            GossipMsg::Rename { name, reply } => context.spawn(async move {
+            GossipMsg::Rename { name, reply } => context.spawn_durable(async move {
                 reply.send(federation.rename(name).await);
             }),
-            GossipMsg::ForgetEvidence { reply } => context.spawn(async move {
+            GossipMsg::ForgetEvidence { reply } => context.spawn_durable(async move {
                 let forgotten = federation.change(|kept| {
                     kept.checks.values_mut().for_each(|record| record.evidence = None);
                     Ok(())
                 });
                 reply.send(forgotten.await);
             }),
-            GossipMsg::Forgive { node_id, reply } => context.spawn(async move {
+            GossipMsg::Forgive { node_id, reply } => context.spawn_durable(async move {
                 reply.send(federation.forgive(node_id).await);
             }),
         }

@@ -9,7 +9,7 @@ use bizra_proof::identity::{IdentityError, KeyUse, Signed, VerifyError, verify_c
 use bizra_store::keystore::{Keystore, KeystoreError, SealedError};
 use tokio::task::JoinSet;
 
-use crate::actor::{Actor, Failure, MessageContext, in_order};
+use crate::actor::{Actor, Failure, MessageContext, in_order, run_blocking};
 use crate::messages::addr::{Reply, unless_abandoned};
 use crate::messages::identity::{BATCH_MAX, IdentityMsg};
 
@@ -23,8 +23,7 @@ const TASK_ITEMS: usize = 8;
 /// The identity actor.
 #[derive(Clone, Debug)]
 pub struct IdentityActor {
-    /// Shared by all incarnations: work that was begun goes on when the actor dies, and two must never
-    /// write at once.
+    /// Shared by all incarnations, since two must never write at once. Each reads the files again.
     pub keystore: Arc<Keystore>,
 }
 
@@ -67,36 +66,25 @@ impl Actor for IdentityActor {
             }),
             IdentityMsg::Generate { label, activate, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn_blocking(move || {
-                    reply.send(keystore.generate(label, activate).map_err(to_identity_error));
-                });
+                write(context, reply, move || keystore.generate(label, activate));
             }
             IdentityMsg::Activate { id, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn_blocking(move || {
-                    reply.send(keystore.activate(id).map_err(to_identity_error))
-                });
+                write(context, reply, move || keystore.activate(id));
             }
             IdentityMsg::Rotate { label, at_ms, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn_blocking(move || {
-                    reply.send(keystore.rotate(label, at_ms).map_err(to_identity_error));
-                });
+                write(context, reply, move || keystore.rotate(label, at_ms));
             }
             IdentityMsg::Export { id, passphrase, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn_blocking(move || {
-                    let export = keystore.export(id, &passphrase);
-                    reply.send(export.map(bytes::Bytes::from).map_err(to_identity_error));
+                write(context, reply, move || {
+                    keystore.export(id, &passphrase).map(bytes::Bytes::from)
                 });
             }
             IdentityMsg::Import { export, passphrase, label, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn_blocking(move || {
-                    reply.send(
-                        keystore.import(&export, &passphrase, label).map_err(to_identity_error),
-                    );
-                });
+                write(context, reply, move || keystore.import(&export, &passphrase, label));
             }
             IdentityMsg::Active { reply } => {
                 let identities = self.keystore.identities();
@@ -111,6 +99,17 @@ impl Actor for IdentityActor {
         }
         Ok(())
     }
+}
+
+/// Answers with the result of `work`, which locks the keystore's files and so cannot be abandoned.
+fn write<T: Send + 'static>(
+    context: MessageContext,
+    reply: Reply<Result<T, IdentityError>>,
+    work: impl FnOnce() -> Result<T, KeystoreError> + Send + 'static,
+) {
+    context.spawn_durable(async move {
+        reply.send(run_blocking(work).await.map_err(to_identity_error))
+    });
 }
 
 async fn sign(

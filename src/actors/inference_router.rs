@@ -12,43 +12,47 @@ mod plan;
 mod pool;
 mod proof;
 
+use std::mem::take;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bizra_domain::gossip::roster::transport_key;
 use bizra_domain::inference::affinity::ConversationKey;
+use bizra_domain::inference::continuation::{Part, Producer};
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::{
     AnswerPiece, BackendError, Generated, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{Demand, LOCAL, OWNER, member_account, owner_of};
+use bizra_domain::ledger::{Demand, LOCAL, OWNER, Usage, member_account, owner_of};
 use bizra_domain::rate::ClientAddr;
-use bizra_gates::gate::{GateInput, Receipt, Surroundings};
-use bizra_gates::profile::GateProfile;
+use bizra_gates::gate::{GateInput, Receipt};
+use bizra_gates::profile::{Gate, GateProfile};
 use bizra_p2p::link::PeerPlace;
 use bizra_proof::digest::domain_separated_digest;
-use bizra_proof::envelope::{EnvelopeId, SealError};
+use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tracing::warn;
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::actors::inference_router::attempt::Attempts;
+use crate::actors::inference_router::attempt::{AttemptLog, Attempts};
 use crate::actors::inference_router::events::GenerationEvents;
 use crate::actors::inference_router::listing::ModelLists;
 use crate::actors::inference_router::output::Output;
+use crate::actors::inference_router::peer::MemberWaits;
+use crate::actors::inference_router::plan::Plan;
 use crate::actors::inference_router::pool::BackendPool;
 use crate::actors::inference_router::proof::AnswerProof;
-use crate::gate_runner::GateRunner;
-use crate::messages::accounts::{Accounts, TokenHold};
+use crate::messages::accounts::{Accounts, Bill, TokenHold};
 use crate::messages::addr::{Addr, CallError, Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::Events;
+use crate::messages::gate_chain::GateChainMsg;
 use crate::messages::inference_router::{Answer, InferenceMsg, Progress, Recommendation};
-use crate::metrics::{InferenceMeter, Metrics};
+use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 
 /// Its name in the tree.
 pub const NAME: &str = "inference-router";
@@ -60,6 +64,9 @@ const STEP_WAIT: Duration = Duration::from_secs(30);
 /// Generating ends so long before the deadline, or at nine tenths of the time if that is later: what
 /// was generated is then judged, sealed and on its way in time.
 const RESERVE_MAX: Duration = Duration::from_secs(5);
+
+/// After a restart, requests that had not begun wait so long, so that interrupted streams get their slots back.
+const REQUEUE_PAUSE: Duration = Duration::from_millis(5);
 
 /// A backend that prompts may be sent to; its name is that of its address. Several may serve one
 /// tier.
@@ -75,6 +82,18 @@ pub struct Backend {
     pub is_shared: bool,
     /// How to ask it.
     pub addr: BackendAddr,
+}
+
+impl Backend {
+    /// An empty part of an answer that `producer` begins here.
+    fn part(&self, producer: Producer) -> Part {
+        let node_id = match &self.addr {
+            BackendAddr::Peer(place) => place.link().map(|it| it.public_key.node_id().to_hex()),
+            BackendAddr::Actor(_) => None,
+        };
+        let (tier, backend) = (self.tier, self.addr.name().to_owned());
+        Part { tier, backend, node_id, producer, text_bytes: 0, thoughts_bytes: 0 }
+    }
 }
 
 /// How to ask a backend.
@@ -158,13 +177,11 @@ impl BackendAddr {
         request: Box<InferenceRequest>,
         pieces: Option<mpsc::Sender<AnswerPiece>>,
         until: Deadline,
-        member_silence: Duration,
+        waits: MemberWaits,
     ) -> Result<Result<Generated, BackendError>, CallError> {
         match self {
             Self::Actor(addr) => addr.generate(deadline, request, pieces, until).await,
-            Self::Peer(place) => {
-                Ok(peer::generate(place, &request, pieces, until, member_silence).await)
-            }
+            Self::Peer(place) => Ok(peer::generate(place, &request, pieces, until, waits).await),
         }
     }
 }
@@ -193,6 +210,8 @@ pub struct RoutingRules {
     pub retry_percent: u32,
     /// So many repeats are saved up for when they are needed.
     pub retry_reserve: u32,
+    /// Time for which an interrupted stream waits for a backend that continues it; zero continues none.
+    pub continue_wait: Duration,
 }
 
 impl Default for RoutingRules {
@@ -225,55 +244,95 @@ impl RoutingRules {
             },
             retry_percent: retry.budget_percent,
             retry_reserve: retry.budget_reserve,
+            continue_wait: Duration::from_secs(retry.continue_seconds),
         }
     }
 }
 
-/// What a restart needs; a restart loses nothing.
+/// Routes prompts to backends and seals the answers.
 #[derive(Clone, Debug)]
 pub struct InferenceRouterActor {
-    gates: GateRunner,
+    gates: Addr<GateChainMsg>,
     envelope: Addr<EnvelopeMsg>,
-    /// Shared by all incarnations: requests that are being answered hold places in its queues, and go on
-    /// when the actor dies.
-    pool: BackendPool,
-    /// The same, so that a backend that is too busy to answer is not taken for one without models.
-    listing: ModelLists,
-    /// The same, because each entry took a pass of a model.
-    meanings: meaning::MeaningCache,
+    backends: Arc<[Backend]>,
+    rules: RoutingRules,
+    metrics: Metrics,
     events: Option<Events>,
-    meter: InferenceMeter,
-    /// Where answers are logged. What could not be is not worked out.
+    /// The log of answers. No work is done while it takes none.
     store: Option<Arc<Store>>,
     accounts: Accounts,
     /// Requests that the first backend works on at once, if that can change.
     first_parallel: Option<watch::Receiver<usize>>,
 }
 
+/// The state of an incarnation, which its requests share.
+#[derive(Debug)]
+pub struct Router {
+    gates: Addr<GateChainMsg>,
+    envelope: Addr<EnvelopeMsg>,
+    pool: BackendPool,
+    listing: ModelLists,
+    meanings: meaning::MeaningCache,
+    meter: InferenceMeter,
+    gate_meter: GateMeter,
+    store: Option<Arc<Store>>,
+    accounts: Accounts,
+}
+
+/// One call of `generate`. Its caller keeps it across incarnations, and each stage is skipped if its result is here.
+#[derive(Debug)]
+struct Job {
+    request_id: String,
+    client: ClientAddr,
+    request: Box<InferenceRequest>,
+    envelope_id: Option<EnvelopeId>,
+    events: GenerationEvents,
+    hold: Option<Arc<TokenHold>>,
+    planned: Option<Planned>,
+    log: AttemptLog,
+    generated: Option<(Tier, Generated)>,
+    bill: Option<Box<Bill>>,
+    judged: Option<Judged>,
+}
+
+/// A prompt that passed the gates, with its route.
+#[derive(Debug)]
+struct Planned {
+    began: Instant,
+    allowed: Duration,
+    input: Vec<(&'static str, Receipt)>,
+    conversation: ConversationKey,
+    plan: Plan,
+    /// End of generation, which leaves time to judge and seal.
+    until: Deadline,
+}
+
+/// An answer that passed the gates. Sealing the same draft twice gives one envelope and one charge.
+#[derive(Debug)]
+struct Judged {
+    output: Vec<(&'static str, Receipt)>,
+    draft: Box<EnvelopeDraft>,
+}
+
 impl InferenceRouterActor {
-    /// A router over `backends`, lowest tier first. `gates` judge prompts and answers, `envelope` seals
-    /// answers, `events` publishes what happens. Clones share the state of the backends.
+    /// A router over `backends`, lowest tier first. `gates` judges prompts and answers, `envelope` seals
+    /// answers, `events` publishes what happens.
     pub fn new(
-        gates: GateRunner,
+        gates: Addr<GateChainMsg>,
         envelope: Addr<EnvelopeMsg>,
         backends: impl IntoIterator<Item = Backend>,
         rules: RoutingRules,
         metrics: &Metrics,
         events: Option<Events>,
     ) -> Self {
-        let backends: Arc<[Backend]> = backends.into_iter().collect();
-        let listing = ModelLists::new(Arc::clone(&backends));
-        let pool = BackendPool::new(backends, rules, metrics, events.clone());
-        let meter = metrics.inference();
         Self {
             gates,
             envelope,
-            pool,
-            listing,
+            backends: backends.into_iter().collect(),
+            rules,
+            metrics: metrics.clone(),
             events,
-            meter,
             store: None,
-            meanings: Arc::default(),
             accounts: Accounts::default(),
             first_parallel: None,
         }
@@ -295,28 +354,40 @@ impl InferenceRouterActor {
 
 impl Actor for InferenceRouterActor {
     type Msg = InferenceMsg;
-    type State = ();
+    type State = Arc<Router>;
     /// As many requests as HTTP serves at once: those that wait, wait in turns for a backend.
     const WAITING_MAX: usize = 256;
     const STARTS_AT_ONCE: bool = true;
 
-    async fn start(&self) -> Result<(), Failure> {
-        Ok(())
+    async fn start(&self) -> Result<Arc<Router>, Failure> {
+        let Self { gates, envelope, backends, rules, metrics, events, store, accounts, .. } =
+            self.clone();
+        Ok(Arc::new(Router {
+            gates,
+            envelope,
+            listing: ModelLists::new(Arc::clone(&backends)),
+            pool: BackendPool::new(backends, rules, &metrics, events),
+            meanings: Default::default(),
+            meter: metrics.inference(),
+            gate_meter: metrics.gates(&Gate::ALL.map(Gate::as_str)),
+            store,
+            accounts,
+        }))
     }
 
     async fn handle(
         &self,
         message: InferenceMsg,
         context: MessageContext,
-        (): &mut (),
+        router: &mut Arc<Router>,
     ) -> Result<(), Failure> {
         // Never marked as seen, so this holds from the first change on.
         if let Some(parallel) =
             self.first_parallel.as_ref().filter(|it| it.has_changed().unwrap_or(false))
         {
-            self.pool.set_parallel(0, *parallel.borrow());
+            router.pool.set_parallel(0, *parallel.borrow());
         }
-        let router = self.clone();
+        let router = Arc::clone(router);
         match message {
             InferenceMsg::Generate {
                 request_id,
@@ -326,29 +397,42 @@ impl Actor for InferenceRouterActor {
                 envelope_id,
                 mut reply,
             } => {
-                let deadline = context.deadline();
+                let (deadline, events) = (context.deadline(), self.events.clone());
+                let kept = context.call_state::<Mutex<Option<Job>>>();
                 context.spawn(async move {
-                    let (events_of, accounts) =
-                        (router.events_of(&request_id), router.accounts.clone());
-                    let id = request_id.clone();
-                    let work = router.generate(
+                    let mut kept = kept.lock().await;
+                    if kept.as_ref().is_some_and(|job| !job.log.has_shown()) {
+                        tokio::time::sleep(REQUEUE_PAUSE).await;
+                    }
+                    let job = kept.get_or_insert_with(|| Job {
+                        events: GenerationEvents::begin(
+                            events,
+                            Some(router.meter.clone()),
+                            &request_id,
+                        ),
                         request_id,
                         client,
-                        *request,
-                        progress,
+                        request,
                         envelope_id,
-                        deadline,
-                    );
-                    let work = tokio::time::timeout_at(deadline.instant(), Box::pin(work));
-                    if let Some(outcome) = unless_abandoned(&mut reply, work).await {
-                        let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
-                        events_of.end(&outcome);
-                        reply.send(
-                            outcome
-                                .map(Box::new)
-                                .map_err(|error| redact(error, &id, client, &accounts)),
-                        );
-                    }
+                        hold: None,
+                        planned: None,
+                        log: AttemptLog::default(),
+                        generated: None,
+                        bill: None,
+                        judged: None,
+                    });
+                    let work = Box::pin(router.generate(job, progress, deadline));
+                    let work = tokio::time::timeout_at(deadline.instant(), work);
+                    let outcome = unless_abandoned(&mut reply, work).await;
+                    // Drops the hold, which settles the budget before the caller can ask again.
+                    let ended = kept.take().map(|job| (job.request_id, job.events));
+                    let (Some((request_id, events)), Some(outcome)) = (ended, outcome) else {
+                        return;
+                    };
+                    let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
+                    events.end(&outcome);
+                    let redact = |error| redact(error, &request_id, client, &router.accounts);
+                    reply.send(outcome.map(Box::new).map_err(redact));
                 });
             }
             InferenceMsg::KeepAlive { client, model, keep_alive, mut reply } => {
@@ -374,7 +458,7 @@ impl Actor for InferenceRouterActor {
                 let deadline = context.deadline().earlier_by(context.deadline().remaining() / 4);
                 context.spawn(async move { reply.send(router.ready(deadline).await) });
             }
-            InferenceMsg::Backends { reply } => reply.send(self.pool.infos()),
+            InferenceMsg::Backends { reply } => reply.send(router.pool.infos()),
             InferenceMsg::Recommend { prompt, max_tokens, is_latency_sensitive, reply } => {
                 let deadline = context.deadline();
                 context.spawn(async move {
@@ -394,19 +478,42 @@ impl Actor for InferenceRouterActor {
     }
 }
 
-impl InferenceRouterActor {
+impl Router {
     async fn generate(
-        self,
-        request_id: String,
-        client: ClientAddr,
-        mut request: InferenceRequest,
+        &self,
+        job: &mut Job,
         progress: Option<mpsc::Sender<Progress>>,
-        envelope_id: Option<EnvelopeId>,
         deadline: Deadline,
     ) -> Result<Answer, InferenceError> {
+        job.request.is_streamed = progress.is_some();
+        let hold = match job.hold.clone() {
+            Some(hold) => hold,
+            None => {
+                job.hold.insert(self.reserve(&mut job.request, job.client, deadline).await?).clone()
+            }
+        };
+        let answer = self.answer(job, &hold, progress, deadline).await;
+        let is_owed = match &answer {
+            Ok(_) | Err(InferenceError::Cancelled) => true,
+            Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => hold.is_owing(),
+            Err(_) => false,
+        };
+        if !is_owed {
+            hold.fail();
+        }
+        answer
+    }
+
+    /// Reserves tokens of the client's budget, and fits the request to its key.
+    async fn reserve(
+        &self,
+        request: &mut InferenceRequest,
+        client: ClientAddr,
+        deadline: Deadline,
+    ) -> Result<Arc<TokenHold>, InferenceError> {
         if request.model.is_none() && (request.form.is_task() || request.form == Form::Infill) {
             request.model =
-                Some(self.default_model(&request, client, deadline.at_most(STEP_WAIT)).await?);
+                Some(self.default_model(request, client, deadline.at_most(STEP_WAIT)).await?);
         }
         // A key may know a model by another of its names.
         if let (Some(allowed), Some(asked)) = (self.accounts.models_of(client), &mut request.model)
@@ -422,39 +529,27 @@ impl InferenceRouterActor {
         }
         let demand = Demand {
             model: request.model.as_deref(),
-            input_max: estimate::prompt_tokens_max(&request),
+            input_max: estimate::prompt_tokens_max(request),
             output_max: request.max_tokens,
         };
         let hold = self.accounts.reserve(client, demand).await?;
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
-        request.is_streamed = progress.is_some();
         let is_owner = self.accounts.budgets().may_read(hold.client, Some(OWNER));
         let owner = owner_of(hold.client, &hold.reservation.account);
         // Hashed, because it is sent to model servers.
         request.cache_salt =
             (!is_owner).then(|| domain_separated_digest(owner.as_bytes()).to_hex());
-        let answer = self.answer(request_id, &hold, request, progress, envelope_id, deadline).await;
-        let is_owed = match &answer {
-            Ok(_) | Err(InferenceError::Cancelled) => true,
-            Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => hold.is_owing(),
-            Err(_) => false,
-        };
-        if !is_owed {
-            hold.fail();
-        }
-        answer
+        Ok(hold)
     }
 
-    async fn answer(
-        self,
-        request_id: String,
-        hold: &Arc<TokenHold>,
-        mut request: InferenceRequest,
-        progress: Option<mpsc::Sender<Progress>>,
-        envelope_id: Option<EnvelopeId>,
+    /// Judges the prompt and plans its route.
+    async fn admit(
+        &self,
+        request: &mut InferenceRequest,
+        hold: &TokenHold,
         deadline: Deadline,
-    ) -> Result<Answer, InferenceError> {
+    ) -> Result<Planned, InferenceError> {
         let (began, allowed) = (Instant::now(), deadline.remaining());
         if let Some(refusal) = self.store.as_ref().and_then(|store| store.refusal()) {
             return Err(match &*refusal {
@@ -466,70 +561,116 @@ impl InferenceRouterActor {
             // The texts of a task are data: no model follows them, and nothing is generated from them.
             ("input", (!request.form.is_task()).then(|| request.prompt.clone())),
             ("suffix", request.suffix.clone().filter(|it| !it.is_empty())),
+            ("prefix", request.prefix.as_ref().map(|it| format!("{}\n\n{}", it.thoughts, it.text))),
             ("system", request.system.clone()),
             ("history", request.history_text()),
             ("tools", request.tools.as_ref().map(|tools| tools.text())),
         ];
         let asked =
             asked.into_iter().filter_map(|(name, text)| Some((name, GateInput::text(text?))));
-        let step = || deadline.at_most(STEP_WAIT);
-        let input =
+        let (input, has_meaning_gate) =
             self.judge(GateProfile::InferenceInput, asked.collect(), "", hold, deadline).await?;
-        let discard = if progress.is_some() { DISCARD } else { "" };
-
-        let conversation = ConversationKey::of(&request);
-        let plan =
-            self.plan(&mut request, hold.client, conversation, self.pool.begin(), step()).await?;
-        let until = deadline.earlier_by(match self.gates.constitution().document().meaning {
+        let (conversation, step) = (ConversationKey::of(request), deadline.at_most(STEP_WAIT));
+        let plan = self.plan(request, hold.client, conversation, self.pool.begin(), step).await?;
+        let until = deadline.earlier_by(match has_meaning_gate {
             // Another model may have to read all of the answer.
-            Some(_) => deadline.remaining() / 4,
-            None => (deadline.remaining() / 10).min(RESERVE_MAX),
+            true => deadline.remaining() / 4,
+            false => (deadline.remaining() / 10).min(RESERVE_MAX),
         });
-        let mut attempts = Attempts::new(&self, &request, hold, progress, until, deadline);
-        let (tier, mut generated) = match attempts.run(&plan.steps).await {
-            Err(InferenceError::Unable { field, reason }) => {
-                let reason = self.able(&request, reason, hold.client, step()).await;
-                return Err(InferenceError::Unable { field, reason });
-            }
-            generated => generated.map_err(|error| plan.explain(error))?,
+        Ok(Planned { began, allowed, input, conversation, plan, until })
+    }
+
+    async fn answer(
+        &self,
+        job: &mut Job,
+        hold: &Arc<TokenHold>,
+        progress: Option<mpsc::Sender<Progress>>,
+        deadline: Deadline,
+    ) -> Result<Answer, InferenceError> {
+        let Job { request_id, request, envelope_id, log, .. } = job;
+        let step = || deadline.at_most(STEP_WAIT);
+        let planned = match &mut job.planned {
+            Some(planned) => planned,
+            none => none.insert(self.admit(request, hold, deadline).await?),
         };
-        let bill = Box::new(attempts.bill(&generated));
+        let (tier, generated) = match &mut job.generated {
+            Some(generated) => generated,
+            none => {
+                let mut attempts =
+                    Attempts::new(self, request, hold, log, progress, planned.until, deadline);
+                none.insert(match attempts.run(&planned.plan.steps).await {
+                    Err(InferenceError::Unable { field, reason }) => {
+                        let reason = self.able(request, reason, hold.client, step()).await;
+                        return Err(InferenceError::Unable { field, reason });
+                    }
+                    generated => generated.map_err(|error| planned.plan.explain(error))?,
+                })
+            }
+        };
+        let (tier, is_degraded) = (*tier, route::is_degraded(request.tier, *tier));
+        let bill = match &mut job.bill {
+            Some(bill) => bill,
+            none => {
+                let Generated { prompt_tokens, cached_tokens, completion_tokens, duration, .. } =
+                    *generated;
+                let usage = Usage::of_request(
+                    prompt_tokens,
+                    cached_tokens.unwrap_or(0),
+                    completion_tokens,
+                    duration,
+                );
+                none.insert(Box::new(hold.bill(&log.last.1, &generated.model, usage)))
+            }
+        };
         bill.clone().owe();
         if tier != Tier::Edge && request.cache_salt.is_some() {
             // A model server may share its cache between accounts, and a hit would confirm another user's prompt.
             generated.cached_tokens = None;
         }
-        generated.settle_calls(&request);
-        generated.keeps_form(&request).map_err(InferenceError::Format)?;
+        generated.settle_calls(request);
+        // Only the member that has the whole answer can tell.
+        if request.prefix.is_none() {
+            generated.keeps_form(request).map_err(InferenceError::Format)?;
+        }
 
-        let output = Output {
-            request: &request,
-            generated: &generated,
-            allowed,
-            elapsed: began.elapsed(),
-            work: self.pool.note(conversation, attempts.answered()),
+        let judged = match &mut job.judged {
+            Some(judged) => judged,
+            none => {
+                let output = Output {
+                    request,
+                    generated,
+                    allowed: planned.allowed,
+                    elapsed: planned.began.elapsed(),
+                    work: self.pool.note(planned.conversation, log.last.0),
+                };
+                let discard = if request.is_streamed { DISCARD } else { "" };
+                let (output, _) = self
+                    .judge(GateProfile::InferenceOutput, output.inputs(), discard, hold, deadline)
+                    .await?;
+                if let Some(used) = generated.sampling.take() {
+                    request.sampling = *used;
+                }
+                let proof = AnswerProof {
+                    request_id,
+                    id: *envelope_id,
+                    request,
+                    tier,
+                    is_degraded,
+                    attempts: &log.done,
+                    generated,
+                    parts: log.transcript.parts(),
+                    input: &planned.input,
+                    output: &output,
+                };
+                none.insert(Judged { draft: Box::new(proof.draft()?), output })
+            }
         };
-        let output = self
-            .judge(GateProfile::InferenceOutput, output.inputs(), discard, hold, deadline)
-            .await?;
-        let is_degraded = route::is_degraded(request.tier, tier);
-
-        let (attempts, queued) = attempts.into_done();
-        request.sampling = generated.sampling.take().map_or(request.sampling, |used| *used);
-        let proof = AnswerProof {
-            request_id: &request_id,
-            id: envelope_id,
-            request: &request,
-            tier,
-            is_degraded,
-            attempts: &attempts,
-            generated: &generated,
-            input: &input,
-            output: &output,
+        let create = |reply| EnvelopeMsg::Create {
+            draft: judged.draft.clone(),
+            bill: Some(bill.clone()),
+            reply,
         };
-        let draft = proof.draft()?;
-        let sealed =
-            self.envelope.create(step(), Box::new(draft), Some(bill)).await.map_err(unanswered)?;
+        let sealed = self.envelope.call(step(), create).await.map_err(unanswered)?;
         let envelope = sealed.map_err(|error| match error {
             SealError::Invalid(reason) => InferenceError::Failed(reason),
             SealError::Unavailable(reason) => InferenceError::Unavailable(reason),
@@ -539,13 +680,13 @@ impl InferenceRouterActor {
             requested_tier: request.tier,
             tier,
             is_degraded,
-            attempts,
-            queued,
-            generated,
-            elapsed: began.elapsed(),
+            attempts: take(&mut log.done),
+            queued: log.queued,
+            generated: job.generated.take().ok_or(InferenceError::Cancelled)?.1,
+            elapsed: planned.began.elapsed(),
             envelope,
-            receipts: input.into_iter().chain(output).collect(),
-            request_id,
+            receipts: planned.input.drain(..).chain(judged.output.drain(..)).collect(),
+            request_id: request_id.clone(),
         })
     }
 
@@ -578,12 +719,8 @@ impl InferenceRouterActor {
         }
     }
 
-    fn events_of(&self, request_id: &str) -> GenerationEvents {
-        GenerationEvents::begin(self.events.clone(), Some(self.meter.clone()), request_id)
-    }
-
-    /// The receipts of `profile` over `contents` by their names in proofs, if all passed. Otherwise the error
-    /// says which did not and what to do, first of all `advice`.
+    /// The receipts of `profile` over `contents` by their names in proofs, and whether there is a meaning gate.
+    /// If one is refused, the error says which did not and what to do, first of all `advice`.
     async fn judge(
         &self,
         profile: GateProfile,
@@ -591,25 +728,25 @@ impl InferenceRouterActor {
         advice: &str,
         hold: &TokenHold,
         deadline: Deadline,
-    ) -> Result<Vec<(&'static str, Receipt)>, InferenceError> {
+    ) -> Result<(Vec<(&'static str, Receipt)>, bool), InferenceError> {
         let (names, inputs): (Vec<_>, Vec<_>) = contents.into_iter().unzip();
-        let (judge, step) =
-            (self.gates.judge(profile, Surroundings::default()), deadline.at_most(STEP_WAIT));
-        let receipts = tokio::time::timeout_at(step.instant(), judge.check(inputs)).await;
-        let receipts = receipts.map_err(|_| InferenceError::Timeout)?;
+        let judged = self.gates.judge(deadline.at_most(STEP_WAIT), profile, inputs).await;
+        let (constitution, receipts) = judged.map_err(unanswered)?;
+        let meaning = constitution.document().meaning.as_ref();
         let mut receipts: Vec<_> = names.into_iter().zip(receipts).collect();
-        if let Some(terms) = &judge.constitution().document().meaning
+        if let Some(terms) = meaning
             && receipts.iter().all(|(_, receipt)| receipt.passed())
         {
             Box::pin(self.judge_meaning(terms, &mut receipts, advice, hold, deadline)).await?;
         }
         let Some((name, refusal)) = receipts.iter().find(|(_, receipt)| !receipt.passed()) else {
-            return Ok(receipts);
+            return Ok((receipts, meaning.is_some()));
         };
         let content = match *name {
             "input" => "the prompt",
             "system" => "the system text",
             "suffix" => "the suffix",
+            "prefix" => "the beginning of the answer",
             "history" => "what was said before",
             "tools" => "the description of the tools",
             "calls" => "a call of a tool",

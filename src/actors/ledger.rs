@@ -43,11 +43,13 @@ pub struct LedgerActor {
 
 impl Actor for LedgerActor {
     type Msg = LedgerMsg;
+    /// The keys are in [`Accounts`], and are read from the store again at each start.
     type State = ();
 
-    const STARTS_AT_ONCE: bool = true;
-
     async fn start(&self) -> Result<(), Failure> {
+        let _changing = self.changing.lock().await;
+        let stored = self.store.run_blocking(|store| store.budgets(clock::now_ms())).await?;
+        self.accounts.budgets().replace_keys(stored);
         Ok(())
     }
 
@@ -60,30 +62,30 @@ impl Actor for LedgerActor {
         let ledger = self.clone();
         match message {
             LedgerMsg::CreateKey { name, terms, reply } => {
-                context.spawn(async move { reply.send(ledger.create(name, terms).await) })
+                context.spawn_durable(async move { reply.send(ledger.create(name, terms).await) })
             }
-            LedgerMsg::ChangeKey { name, terms, reply } => context.spawn(async move {
+            LedgerMsg::ChangeKey { name, terms, reply } => context.spawn_durable(async move {
                 reply.send(ledger.change(&name, |key| key.terms = terms).await)
             }),
-            LedgerMsg::ConfirmKey { name, reply } => context.spawn(async move {
+            LedgerMsg::ConfirmKey { name, reply } => context.spawn_durable(async move {
                 reply.send(ledger.change(&name, |key| key.is_suspended = false).await)
             }),
             LedgerMsg::RevokeKey { name, reply } => {
-                context.spawn(async move { reply.send(ledger.revoke(&name).await) })
+                context.spawn_durable(async move { reply.send(ledger.revoke(&name).await) })
             }
-            LedgerMsg::Keys { reply } => context.spawn_blocking(move || {
+            LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
                 let keys: Vec<_> = ledger.accounts.budgets().keys().cloned().collect();
-                reply.send(keys.into_iter().map(|key| ledger.accounts.status(key)).collect());
+                keys.into_iter().map(|key| ledger.accounts.status(key)).collect()
             }),
-            LedgerMsg::Pay { bill, reply } => context.spawn(async move {
+            LedgerMsg::Pay { bill, reply } => context.spawn_durable(async move {
                 let booked = ledger.store.charge(bill.debit.clone()).await;
                 reply.send(booked.map(|()| bill.paid()).map_err(unavailable));
             }),
             LedgerMsg::Usage { days, reply } => {
-                context.spawn_blocking(move || reply.send(ledger.usage(days).map_err(unavailable)))
+                context.spawn_blocking(reply, move || ledger.usage(days).map_err(unavailable))
             }
             LedgerMsg::Balances { reply } => {
-                context.spawn_blocking(move || reply.send(ledger.balances().map_err(unavailable)))
+                context.spawn_blocking(reply, move || ledger.balances().map_err(unavailable))
             }
         }
         Ok(())

@@ -1,5 +1,7 @@
-//! Brings models to this machine and keeps them: pulls run beside the actor and outlive it, at most
-//! two at a time. The rules are in `bizra_domain::model_store`, the work in `bizra_backends::models`.
+//! Downloads models and manages their files, at most two pulls at a time. The rules are in
+//! `bizra_domain::model_store`, the work in `bizra_backends::models`.
+//!
+//! A download ends with its incarnation, and the next one resumes it from the partial file.
 
 mod members;
 
@@ -20,6 +22,7 @@ use bizra_os::clock;
 use bizra_p2p::link::PeerPlace;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext, run_blocking};
@@ -32,7 +35,7 @@ use crate::metrics::PullMeter;
 /// The actor's name.
 pub const NAME: &str = "models";
 
-/// What outlives a restart of the actor: the store, and the pulls that run, which may take hours.
+/// The models actor.
 #[derive(Clone, Debug)]
 pub struct ModelsActor {
     store: ModelStore,
@@ -42,12 +45,28 @@ pub struct ModelsActor {
     work: Arc<PullTasks>,
 }
 
-/// The pulls, shared by all incarnations and by the tasks that carry them out.
+/// The state of an incarnation. Dropping it aborts the downloads.
+#[derive(Debug)]
+pub struct ModelsState(ModelsActor);
+
+impl Drop for ModelsState {
+    fn drop(&mut self) {
+        self.0.work.ended.cancel();
+    }
+}
+
+/// The member that was named for each open pull, by its id.
+type PullSources = BTreeMap<String, String>;
+
+/// The downloads of one incarnation.
 #[derive(Debug)]
 struct PullTasks {
-    pulls: Mutex<Pulls>,
+    /// Shared by all incarnations, as the next: clients poll a pull by its id for hours.
+    pulls: Arc<Mutex<Pulls>>,
+    sources: Arc<Mutex<PullSources>>,
     tasks: Mutex<BTreeMap<String, AbortHandle>>,
     places: Semaphore,
+    ended: CancellationToken,
     events: Events,
     meter: PullMeter,
 }
@@ -61,18 +80,11 @@ impl ModelsActor {
         events: Events,
         meter: PullMeter,
     ) -> Self {
-        let work = PullTasks {
-            pulls: Mutex::default(),
-            tasks: Mutex::default(),
-            places: Semaphore::new(RUNNING_MAX),
-            events,
-            meter,
-        };
         Self {
             store,
             catalogue: Arc::new(catalogue),
             hub: hub.map_err(|error| error.to_string()),
-            work: Arc::new(work),
+            work: Arc::new(PullTasks::new(events, meter)),
         }
     }
 
@@ -98,8 +110,8 @@ impl ModelsActor {
         let hub = self.hub.clone().map_err(ModelsError::Failed)?;
         let entry = self.catalogue.find(&name);
         // A name that only this machine or a member can know is looked up first, so that a wrong one is an error at once.
-        let plan = match from {
-            Some(from) => Some(PullPlan::of_member(&hub, &name, &from).await),
+        let plan = match &from {
+            Some(from) => Some(PullPlan::of_member(&hub, &name, from).await),
             None if entry.is_none() && name.hub().is_none() => {
                 Some(PullPlan::resolve(&self.store, &hub, &self.catalogue, &name).await)
             }
@@ -115,13 +127,17 @@ impl ModelsActor {
         info!(model = %name, pull = info.id, "a model is pulled");
         self.work.meter.began();
         self.work.publish(&info);
-        let id = info.id.clone();
+        self.work.sources().extend(from.map(|from| (info.id.clone(), from)));
+        self.spawn(hub, info.clone(), plan);
+        Ok(info)
+    }
+
+    fn spawn(&self, hub: Hub, info: PullInfo, plan: Option<PullPlan>) {
+        let (id, ended) = (info.id.clone(), self.work.ended.clone());
+        let work = Arc::clone(&self.work).carry_out(self.clone(), hub, info, plan);
         // The task may end before its handle is kept, and forgets it then; so the lock comes first.
         let mut tasks = self.work.tasks();
-        let task =
-            tokio::spawn(Arc::clone(&self.work).carry_out(self.clone(), hub, info.clone(), plan));
-        tasks.insert(id, task.abort_handle());
-        Ok(info)
+        tasks.insert(id, tokio::spawn(ended.run_until_cancelled_owned(work)).abort_handle());
     }
 
     fn cancel(&self, id: &str) -> Result<PullInfo, ModelsError> {
@@ -173,6 +189,18 @@ impl ModelsActor {
 }
 
 impl PullTasks {
+    fn new(events: Events, meter: PullMeter) -> Self {
+        Self {
+            pulls: Arc::default(),
+            sources: Arc::default(),
+            tasks: Mutex::default(),
+            places: Semaphore::new(RUNNING_MAX),
+            ended: CancellationToken::new(),
+            events,
+            meter,
+        }
+    }
+
     /// A table of plain values is whole whoever panicked over it.
     fn pulls(&self) -> MutexGuard<'_, Pulls> {
         self.pulls.lock().unwrap_or_else(PoisonError::into_inner)
@@ -182,11 +210,16 @@ impl PullTasks {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn sources(&self) -> MutexGuard<'_, PullSources> {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn publish(&self, info: &PullInfo) {
         self.events.publish(Event::Model(ModelEvent::Pull(info.clone())));
     }
 
     fn publish_end(&self, info: &PullInfo) {
+        self.sources().remove(&info.id);
         self.meter.ended(info.state.as_str());
         self.publish(info);
     }
@@ -220,9 +253,13 @@ impl PullTasks {
         // It waits no more, also while what is here already is looked at.
         report(PullProgress::of(PullStage::Checking, 0, total));
         let pulled = async {
-            let plan = match plan {
-                Some(plan) => plan,
-                None => PullPlan::resolve(&actor.store, &hub, &actor.catalogue, &name).await?,
+            let from = self.sources().get(&id).cloned();
+            let plan = match (plan, from) {
+                (Some(plan), _) => plan,
+                (None, Some(from)) => PullPlan::of_member(&hub, &name, &from).await?,
+                (None, None) => {
+                    PullPlan::resolve(&actor.store, &hub, &actor.catalogue, &name).await?
+                }
             };
             pull(&actor.store, &hub, &plan, clock::shown_ms(), Arc::new(report)).await
         };
@@ -240,7 +277,7 @@ impl PullTasks {
     }
 }
 
-/// Ends a pull whose task panicked or was ended.
+/// Ends a pull whose task panicked or was cancelled. One that was aborted with its incarnation stays open.
 struct Ending {
     work: Arc<PullTasks>,
     id: String,
@@ -248,6 +285,9 @@ struct Ending {
 
 impl Drop for Ending {
     fn drop(&mut self) {
+        if self.work.ended.is_cancelled() {
+            return;
+        }
         let reason = "the work ended without a result; the log says where".to_owned();
         self.work.end(&self.id, PullState::Failed, Some(reason));
     }
@@ -289,47 +329,61 @@ async fn answer<T: Send + 'static>(
 
 impl Actor for ModelsActor {
     type Msg = ModelsMsg;
-    /// Everything is on disk, or in the tasks.
-    type State = ();
+    type State = ModelsState;
     const STARTS_AT_ONCE: bool = true;
 
-    async fn start(&self) -> Result<(), Failure> {
-        Ok(())
+    async fn start(&self) -> Result<ModelsState, Failure> {
+        let PullTasks { pulls, sources, events, meter, .. } = &*self.work;
+        let work = PullTasks {
+            pulls: Arc::clone(pulls),
+            sources: Arc::clone(sources),
+            ..PullTasks::new(events.clone(), meter.clone())
+        };
+        let this = Self { work: Arc::new(work), ..self.clone() };
+        let all = this.work.pulls().all();
+        if let Ok(hub) = &this.hub {
+            let open = all.into_iter().filter(|it| it.state.is_open());
+            open.for_each(|info| this.spawn(hub.clone(), info, None));
+        }
+        Ok(ModelsState(this))
     }
 
     async fn handle(
         &self,
         message: ModelsMsg,
         context: MessageContext,
-        (): &mut (),
+        state: &mut ModelsState,
     ) -> Result<(), Failure> {
-        let (this, deadline) = (self.clone(), context.deadline());
+        let (this, deadline) = (state.0.clone(), context.deadline());
         match message {
             ModelsMsg::List { reply } => {
                 context.spawn(answer(reply, deadline, move |_| this.list()))
             }
-            ModelsMsg::Pull { name, from, reply } => {
-                context.spawn(async move { reply.send(this.begin(name, from).await) });
-            }
-            ModelsMsg::Find { id, reply } => reply.send(self.find(&id)),
-            ModelsMsg::Cancel { id, reply } => reply.send(self.cancel(&id)),
+            ModelsMsg::Pull { name, from, mut reply } => context.spawn(async move {
+                if let Some(begun) = unless_abandoned(&mut reply, this.begin(name, from)).await {
+                    reply.send(begun);
+                }
+            }),
+            ModelsMsg::Find { id, reply } => reply.send(this.find(&id)),
+            ModelsMsg::Cancel { id, reply } => reply.send(this.cancel(&id)),
             ModelsMsg::Verify { name, reply } => {
                 context
                     .spawn(answer(reply, deadline, move |stop| this.verify(name.as_ref(), stop)));
             }
             ModelsMsg::Remove { name, is_forced, reply } => {
-                context.spawn(answer(reply, deadline, move |_| this.remove(&name, is_forced)));
+                context
+                    .spawn_durable(answer(reply, deadline, move |_| this.remove(&name, is_forced)));
             }
         }
         Ok(())
     }
 
     /// Pulls end with the node; what came of them is kept.
-    async fn stop(&self, (): &mut (), is_ordered: bool) {
+    async fn stop(&self, ModelsState(this): &mut ModelsState, is_ordered: bool) {
         if is_ordered {
-            let open: Vec<String> = self.work.tasks().keys().cloned().collect();
+            let open: Vec<String> = this.work.tasks().keys().cloned().collect();
             for id in open {
-                let _ = self.cancel(&id);
+                let _ = this.cancel(&id);
             }
         }
     }

@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::messages::addr::{Addr, Deadline, Reply};
+use crate::messages::addr::{Addr, Deadline, Reply, unless_abandoned};
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::{Changed, Elevated, MemoryError, PatternMemoryMsg};
@@ -44,7 +44,7 @@ const UNHEARD: Duration = Duration::from_secs(60);
 /// The pattern-memory actor.
 #[derive(Clone, Debug)]
 pub struct PatternMemoryActor {
-    /// Shared by all incarnations.
+    /// The patterns in memory. Each incarnation reads them from the store again.
     pub service: Arc<PatternService>,
     /// Tells who proposes.
     pub identity: Addr<IdentityMsg>,
@@ -78,14 +78,16 @@ impl Actor for PatternMemoryActor {
                 let error = format!("a batch has at most {BATCH_MAX} lessons");
                 reply.send(Err(unavailable(error)));
             }
-            PatternMemoryMsg::Learn { lessons, reply } => context.spawn(async move {
+            PatternMemoryMsg::Learn { lessons, reply } => context.spawn_durable(async move {
                 match service.placed(lessons).await {
                     Ok(lessons) => service.carry_out(PatternJob::Learn { lessons, reply }).await,
                     Err(error) => reply.send(Err(error)),
                 }
             }),
-            PatternMemoryMsg::Recall { query, reply } => context.spawn(async move {
-                reply.send(service.recall(*query).await);
+            PatternMemoryMsg::Recall { query, mut reply } => context.spawn(async move {
+                if let Some(recalled) = unless_abandoned(&mut reply, service.recall(*query)).await {
+                    reply.send(recalled);
+                }
             }),
             PatternMemoryMsg::Find { id, reply } => context.spawn(async move {
                 reply.send(service.find(id).await);
@@ -93,12 +95,14 @@ impl Actor for PatternMemoryActor {
             PatternMemoryMsg::List { page, reply } => context.spawn(async move {
                 reply.send(service.list(page).await);
             }),
-            PatternMemoryMsg::Stats { reply } => context.spawn(async move {
-                reply.send(service.figures().await);
+            PatternMemoryMsg::Stats { mut reply } => context.spawn(async move {
+                if let Some(figures) = unless_abandoned(&mut reply, service.figures()).await {
+                    reply.send(figures);
+                }
             }),
             PatternMemoryMsg::Count { reply } => reply.send(service.count()),
             PatternMemoryMsg::Feedback { id, opinion, reply } => {
-                context.spawn(change(
+                context.spawn_durable(change(
                     service,
                     id,
                     PatternChange::Feedback(Box::new(opinion)),
@@ -106,14 +110,15 @@ impl Actor for PatternMemoryActor {
                 ));
             }
             PatternMemoryMsg::Pin { id, is_pinned, reply } => {
-                context.spawn(change(service, id, PatternChange::Pin(is_pinned), reply));
+                context.spawn_durable(change(service, id, PatternChange::Pin(is_pinned), reply));
             }
             PatternMemoryMsg::Forget { id, reply } => {
-                context.spawn(change(service, id, PatternChange::Forget, reply));
+                context.spawn_durable(change(service, id, PatternChange::Forget, reply));
             }
             PatternMemoryMsg::Elevate { id, reply } => {
                 let (memory, deadline) = (self.clone(), context.deadline());
-                context.spawn(async move { reply.send(memory.elevate(id, deadline).await) });
+                context
+                    .spawn_durable(async move { reply.send(memory.elevate(id, deadline).await) });
             }
         }
         Ok(())

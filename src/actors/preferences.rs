@@ -66,13 +66,17 @@ impl Actor for PreferencesActor {
     ) -> Result<(), Failure> {
         let preferences = self.clone();
         match message {
-            PreferencesMsg::Observe { subject, choice, reply } => context.spawn(async move {
-                // Goes on when the caller leaves: what was begun is learned.
-                reply.send(preferences.observe(subject, choice).await);
-            }),
-            PreferencesMsg::Forget { subject, selection, reply } => context.spawn(async move {
-                reply.send(preferences.forget(subject, selection).await);
-            }),
+            PreferencesMsg::Observe { subject, choice, reply } => {
+                context.spawn_durable(async move {
+                    // Goes on when the caller leaves: what was begun is learned.
+                    reply.send(preferences.observe(subject, choice).await);
+                })
+            }
+            PreferencesMsg::Forget { subject, selection, reply } => {
+                context.spawn_durable(async move {
+                    reply.send(preferences.forget(subject, selection).await);
+                })
+            }
             PreferencesMsg::Find { subject, reply } => context.spawn(async move {
                 reply.send(preferences.find(subject).await);
             }),

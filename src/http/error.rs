@@ -418,6 +418,10 @@ impl From<InferenceError> for ApiError {
             InferenceError::PeerFailed(reason) => {
                 Self::new(StatusCode::BAD_GATEWAY, "PEER_FAILED", reason)
             }
+            InferenceError::Interrupted { ref cause, .. } => {
+                Self::new(StatusCode::INTERNAL_SERVER_ERROR, "INFERENCE_FAILED", error.to_string())
+                    .with_log_reason(cause.clone())
+            }
             InferenceError::Failed(inner) => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "INFERENCE_FAILED",

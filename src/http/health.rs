@@ -101,7 +101,7 @@ impl HealthCondition {
         walk(tree, &mut |actor| {
             let is_lost = match actor.state {
                 ActorState::Running => return,
-                ActorState::Starting | ActorState::Restarting => false,
+                ActorState::Starting | ActorState::Restarting | ActorState::Overdue => false,
                 ActorState::Waiting
                 | ActorState::Stopping
                 | ActorState::Failed
@@ -150,11 +150,15 @@ impl HealthSnapshot {
             tokio::join!(app.handles.supervisor.tree(deadline), InferenceHealth::of(app, deadline));
         let is_inference_ready = inference.is_ready;
         let is_whole = is_inference_ready && inference.remark.is_none();
-        let mut actors = BTreeMap::new();
+        let (mut actors, mut overdue) = (BTreeMap::new(), None);
         let (mut condition, lost) = match &tree {
             Ok(tree) => {
                 walk(tree, &mut |actor| {
                     actors.insert(actor.name.to_string(), actor.state.as_str());
+                    if let (ActorState::Overdue, Some(kind)) = (actor.state, actor.handling) {
+                        overdue =
+                            Some(format!("{kind} of actor {} is past its deadline", actor.name));
+                    }
                 });
                 (HealthCondition::of(tree, is_whole), "an actor is lost")
             }
@@ -172,7 +176,7 @@ impl HealthSnapshot {
             (refusal, remark) = (store.refusal, store.remark);
         }
         let refusal = lost.or(refusal).or(inference.remark.clone().filter(|_| !is_inference_ready));
-        let reason = refusal.clone().or(remark).or(inference.remark);
+        let reason = refusal.clone().or(remark).or(overdue).or(inference.remark);
         Self { condition, reason, refusal, actors: JsonText::of(&actors), is_inference_ready }
     }
 }

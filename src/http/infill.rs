@@ -50,9 +50,9 @@ pub(in crate::http) struct InfillRequest {
 /// Context from another file.
 #[derive(Debug, Deserialize, ToSchema)]
 pub(in crate::http) struct InfillChunk {
-    /// Its path.
+    /// Path of the file.
     filename: Option<String>,
-    /// Its text.
+    /// Content of the file.
     text: String,
 }
 

@@ -125,6 +125,7 @@ fn encode_piece(encoder: &mut impl ResponseEncoder, piece: AnswerPiece) -> Strin
             encoder.note_model(model, prompt_tokens);
             String::new()
         }
+        AnswerPiece::Producer(_) => String::new(),
         AnswerPiece::Thought(thought) => encoder.thought_delta(thought),
         AnswerPiece::Text(text) => encoder.text_delta(text),
     }

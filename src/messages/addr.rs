@@ -31,7 +31,7 @@ mod mail;
 mod succession;
 
 /// Incarnations in a row that may end over one message before it is taken for the cause. A kill
-/// from outside does not count.
+/// from outside does not count, nor does an end that merely aborted the message's work.
 const TAKEN_MAX: usize = 3;
 
 /// Pause before an address that still looks alive is tried again after it dropped a message.
@@ -283,7 +283,7 @@ impl<M: ActorMessage> Addr<M> {
                     if permit.is_taken() && !is_idempotent {
                         return Err(self.down());
                     }
-                    if permit.is_taken() {
+                    if permit.is_suspect() {
                         blamed.push(generation);
                     }
                     generation

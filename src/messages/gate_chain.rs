@@ -31,6 +31,8 @@ requests! {
         /// Judges at most [`BATCH_MAX`] inputs by the gates of `profile` and punishes nobody. The
         /// receipts come in order.
         check => Check { profile: GateProfile, inputs: Vec<GateInput> } -> Vec<Receipt>;
+        /// As `check`, with the constitution that was applied. Calls are judged concurrently.
+        judge => Judge { profile: GateProfile, inputs: Vec<GateInput> } -> (Arc<Constitution>, Vec<Receipt>);
         /// Judges what a known sender sent, and carries out the constitution's penalties on the
         /// sender; they are on disk before the answer.
         admit => Admit { profile: GateProfile, input: Box<GateInput> } -> Receipt, once;

@@ -103,14 +103,14 @@ requests! {
         /// Work that has to wait is shared fairly, and `client` pays for it. `progress` takes the text
         /// piece by piece; whoever reads it may draw `envelope_id` and so know from the beginning what the
         /// proof will be called. Generating ends a little before the deadline, and the text so far is the
-        /// answer.
+        /// answer. When the router or a backend fails, the answer goes on from what `progress` has got.
         generate => Generate {
             request_id: String,
             client: ClientAddr,
             request: Box<InferenceRequest>,
             progress: Option<mpsc::Sender<Progress>>,
             envelope_id: Option<EnvelopeId>,
-        } -> Result<Box<Answer>, InferenceError>, once if progress.is_some();
+        } -> Result<Box<Answer>, InferenceError>;
         /// Loads or unloads the named model, or the default one, on its backend, and returns its listed name.
         keep_alive => KeepAlive {
             client: ClientAddr,

@@ -18,6 +18,8 @@ pub enum ActorState {
     Starting,
     /// Serving.
     Running,
+    /// Running, with work that is past its deadline. Restarted within seconds, unless that is a durable write.
+    Overdue,
     /// Told to stop, still finishing.
     Stopping,
     /// Down, and started again after a pause.
@@ -35,6 +37,7 @@ impl ActorState {
             Self::Waiting => "waiting",
             Self::Starting => "starting",
             Self::Running => "running",
+            Self::Overdue => "overdue",
             Self::Stopping => "stopping",
             Self::Restarting => "restarting",
             Self::Failed => "failed",
@@ -85,7 +88,7 @@ pub struct ActorInfo {
     pub waiting: usize,
     /// The most that may wait.
     pub waiting_max: usize,
-    /// The kind of message that it handles at this moment, if it does.
+    /// The kind of message that is overdue, otherwise the one that it handles at this moment.
     pub handling: Option<&'static str>,
     /// What the present incarnation has handled, by kind.
     pub handled: Vec<HandledMessages>,

@@ -50,6 +50,7 @@ pub(super) struct InferenceMetrics {
     first_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
     tokens_per_second: Family<BackendLabel, Histogram, fn() -> Histogram>,
     output_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
+    interruptions: Family<AnswerLabel, Counter>,
     tokens: Family<TokenLabels, Counter>,
 }
 
@@ -97,6 +98,9 @@ impl InferenceMetrics {
             Unit::Seconds,
             output_token_seconds.clone(),
         );
+        let interruptions = Family::default();
+        let about = "Interruptions of streams in mid-answer, by outcome: continued or lost";
+        inference.register("interruptions", about, interruptions.clone());
         let tokens = Family::default();
         inference.register("tokens", "Tokens read and generated", tokens.clone());
         Self {
@@ -105,6 +109,7 @@ impl InferenceMetrics {
             first_token_seconds,
             tokens_per_second,
             output_token_seconds,
+            interruptions,
             tokens,
         }
     }
@@ -125,6 +130,11 @@ impl InferenceMeter {
     /// Counts a request that ended; for the outcomes see [`AnswerLabel`].
     pub(crate) fn ended(&self, outcome: &'static str) {
         self.0.requests.get_or_create(&AnswerLabel { outcome }).inc();
+    }
+
+    /// Counts an interruption of a stream, which was `continued` or `lost`.
+    pub(crate) fn interrupted(&self, outcome: &'static str) {
+        self.0.interruptions.get_or_create(&AnswerLabel { outcome }).inc();
     }
 
     /// Counts a try of a backend; for the outcomes see [`AttemptLabels`].

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
+use arc_swap::ArcSwapOption;
 use bizra_os::process::ProcessFigures;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
@@ -46,13 +47,13 @@ pub(super) struct FigureSources {
     process: FigureSource<ProcessFigures>,
     store: FigureSource<Option<StoreFigures>>,
     log_lines_dropped: FigureSource<u64>,
-    backends: FigureSource<()>,
+    backends: ArcSwapOption<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl FigureSources {
     /// Has everybody set their gauges whose values change by themselves.
     pub(super) fn refresh(&self) {
-        if let Some(set) = self.backends.get() {
+        if let Some(set) = &*self.backends.load() {
             set();
         }
     }
@@ -98,9 +99,9 @@ impl Metrics {
         self.0.sources.store.get().and_then(|read| read())
     }
 
-    /// Sets the gauges of backends, some of which change as time goes by. The first to say so is heard.
+    /// Sets the gauges of backends, some of which change as time goes by. Replaces the last source.
     pub(crate) fn watch_backends(&self, set: impl Fn() + Send + Sync + 'static) {
-        let _ = self.0.sources.backends.set(Box::new(set));
+        self.0.sources.backends.store(Some(Arc::new(Box::new(set))));
     }
 
     /// Where the number of log lines comes from that were dropped.

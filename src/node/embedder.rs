@@ -1,46 +1,95 @@
-//! What gives texts their vectors: one for the node, handed to whoever needs it.
+//! The embedder of pattern memory.
 
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use bizra_config::EmbeddingConfig;
 use bizra_domain::embedding::ngram::NgramEmbedder;
-use bizra_domain::embedding::{Embed, EmbedError, EmbedderId};
-use bizra_engine::embedding::ModelEmbedder;
+use bizra_domain::embedding::{Embed, EmbedError, EmbedderId, bounded, unit};
+use bizra_domain::inference::request::RequestLimits;
+use bizra_domain::inference::task::Task;
+use bizra_engine::files::Stamp;
+use bizra_engine::program::embedder_id;
+use tokio::runtime::Handle;
 use tracing::info;
 
+use crate::actor::run_blocking;
+use crate::messages::addr::{Addr, Deadline};
+use crate::messages::backend::BackendMsg;
 use crate::metrics::Metrics;
 use crate::node::StartError;
 
-/// The embedder that is configured.
-///
-/// # Errors
-/// When its model cannot be used: vectors of another embedder would be worth nothing to whoever asked for
-/// that one.
-pub(super) async fn embedder(config: &EmbeddingConfig) -> Result<Arc<dyn Embed>, StartError> {
-    let Some(folder) = config.model.clone() else {
-        return Ok(Arc::new(NgramEmbedder::default()));
-    };
-    let load = tokio::task::spawn_blocking(move || ModelEmbedder::load(&folder));
-    let embedder = load.await.map_err(|error| StartError::Actors(error.into()))??;
-    info!(embedder = %embedder.id(), "the embedding model is loaded");
-    Ok(Arc::new(embedder))
+/// Time limit for one text, with the load of the model.
+const EMBED_WAIT: Duration = Duration::from_secs(20);
+
+/// The model of `embedding.model`, as it was when the node started.
+#[derive(Debug)]
+pub(super) struct EmbeddingModel {
+    folder: PathBuf,
+    stamp: Option<Stamp>,
+    id: EmbedderId,
 }
 
-/// An embedder whose texts are counted, whoever wants them.
+impl EmbeddingModel {
+    /// Has the configured model tried by an engine process; `None` if there is none.
+    ///
+    /// # Errors
+    /// When it cannot be used: vectors of another embedder would be worth nothing to whoever asked for this one.
+    pub(super) async fn of(config: &EmbeddingConfig) -> Result<Option<Self>, StartError> {
+        let Some(folder) = config.model.clone() else { return Ok(None) };
+        run_blocking(move || {
+            let stamp = Stamp::of_model(&folder).ok();
+            let id = embedder_id(&folder).map_err(StartError::Embedding)?;
+            info!(embedder = %id, "the embedding model works");
+            Ok(Some(Self { folder, stamp, id }))
+        })
+        .await
+    }
+}
+
+/// Embeds with `model` in an engine of the edge actor, or by n-grams without one, and counts the texts.
 #[derive(Debug)]
-pub(super) struct Counted {
-    pub(super) embedder: Arc<dyn Embed>,
+pub(super) struct NodeEmbedder {
+    pub(super) model: Option<EmbeddingModel>,
+    pub(super) edge: Addr<BackendMsg>,
+    pub(super) ngrams: NgramEmbedder,
+    pub(super) runtime: Handle,
     pub(super) metrics: Metrics,
 }
 
-impl Embed for Counted {
+impl NodeEmbedder {
+    fn ask_engine(&self, model: &EmbeddingModel, text: &str) -> Result<Vec<f64>, String> {
+        // The edge actor would load the new files, whose vectors do not fit the stored ones.
+        if Stamp::of_model(&model.folder).ok() != model.stamp {
+            return Err("the files of embedding.model have changed; restart the node".to_owned());
+        }
+        let task = Task { query: None, inputs: vec![text.to_owned()], truncate: true };
+        let mut request = task
+            .to_request()
+            .validate(&RequestLimits::default())
+            .map_err(|error| error.to_string())?;
+        request.model = Some(model.folder.display().to_string());
+        let until = Deadline::after(EMBED_WAIT);
+        let answer =
+            self.runtime.block_on(self.edge.generate(until, Box::new(request), None, until));
+        let vectors = answer.map_err(|it| it.to_string())?.map_err(|it| it.to_string())?.vectors;
+        task.check(&vectors)?;
+        Ok(vectors.into_iter().flat_map(|it| it.0).map(f64::from).collect())
+    }
+}
+
+impl Embed for NodeEmbedder {
     fn id(&self) -> &EmbedderId {
-        self.embedder.id()
+        self.model.as_ref().map_or(self.ngrams.id(), |model| &model.id)
     }
 
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
-        let vector = self.embedder.embed(text)?;
-        self.metrics.text_embedded(text.len());
-        Ok(vector)
+        let vector = match &self.model {
+            Some(model) => {
+                unit(&self.ask_engine(model, bounded(text)?).map_err(EmbedError::Failed)?)
+            }
+            None => self.ngrams.embed(text),
+        };
+        vector.inspect(|_| self.metrics.text_embedded(text.len()))
     }
 }

@@ -8,7 +8,7 @@ use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
     agents, audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
-    inference_router, ledger, models, pattern_memory, preferences,
+    inference_router, ledger, models, pattern_memory, preferences, store,
 };
 use crate::messages::addr::Addr;
 use crate::messages::event::Events;
@@ -20,6 +20,7 @@ pub(super) const INFERENCE: &str = "inference";
 
 /// Every actor of a node but those of model servers, whose names come from the configuration.
 const NAMES: &[&str] = &[
+    store::NAME,
     identity::NAME,
     gate_chain::NAME,
     envelope::NAME,

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use bizra_backends::model_server::configured::SetupError;
 use bizra_backends::models::ModelStoreError;
-use bizra_engine::embedding::ModelError;
 use bizra_proof::id::NodeId;
 use bizra_store::StoreError;
 use bizra_store::audit::AuditError;
@@ -64,7 +63,7 @@ pub enum StartError {
     Catalogue(#[from] ModelStoreError),
     /// There is no embedding model in the folder that is configured.
     #[error("embedding.model: {0}")]
-    Embedding(#[from] ModelError),
+    Embedding(String),
     /// A host or origin in the configuration is none.
     #[error("{key}: {0}", key = origin_key(.0))]
     Origin(#[from] OriginError),

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bizra_domain::restart::ChildRules;
 use ractor::ActorCell;
 
-use crate::actor::{Actor, ActorRunner, Announce, ChildProcesses, Failure, Heartbeat};
+use crate::actor::{Actor, ActorRunner, Announce, Failure, Heartbeat};
 use crate::messages::addr::{ActorMessage, ActorName, Addr, Mail};
 use crate::messages::supervisor::{Fault, SupervisorMsg};
 use crate::metrics::Metrics;
@@ -36,7 +36,6 @@ pub(super) struct Live {
     pub(super) cell: ActorCell,
     pub(super) heartbeat: Arc<Heartbeat>,
     pub(super) control: Control,
-    pub(super) processes: Option<Arc<dyn ChildProcesses>>,
 }
 
 impl fmt::Debug for Live {
@@ -170,8 +169,6 @@ where
             meter: self.metrics.addr(addr.name().as_str()),
             heartbeat: heartbeat.clone(),
         };
-        let processes = shell.actor.processes();
-        let kept = processes.clone();
         Box::pin(async move {
             let spawned =
                 <ActorRunner<A> as ractor::Actor>::spawn_linked(None, shell, announce, parent);
@@ -186,13 +183,12 @@ where
                 }
                 ChildCommand::Probe => actor.send_message(Mail::Probe).is_ok(),
                 ChildCommand::Fault(Fault::Kill) => {
-                    kept.iter().for_each(|kept| kept.kill(None));
                     actor.kill();
                     true
                 }
                 ChildCommand::Fault(fault) => actor.send_message(Mail::Fault(fault)).is_ok(),
             };
-            Ok(Live { cell, heartbeat, control: Box::new(control), processes })
+            Ok(Live { cell, heartbeat, control: Box::new(control) })
         })
     }
 

@@ -169,7 +169,7 @@ impl Launch for GroupLaunch {
                 }
                 ChildCommand::Fault(fault) => myself.send_message(Mail::Fault(fault)).is_ok(),
             };
-            Ok(Live { cell, heartbeat, control: Box::new(control), processes: None })
+            Ok(Live { cell, heartbeat, control: Box::new(control) })
         })
     }
 

@@ -1,5 +1,7 @@
 //! What can be asked of a supervisor: how its children stand, and to make one fail.
 
+use std::sync::Arc;
+
 use bizra_domain::restart::ChildState;
 use tracing::{info, warn};
 
@@ -119,17 +121,19 @@ impl Supervisor {
         let (waiting, waiting_max) = spec.launch.waiting();
         let incarnation = spec.last_generation();
         let is_first = incarnation == 0;
+        let present = state.present[child].as_ref();
+        let overdue = present.and_then(|present| present.overdue());
         let actor_state = match state.group.state(child) {
             Some(ChildState::Idle) if is_first => ActorState::Waiting,
             Some(ChildState::Idle | ChildState::Pausing) | None => ActorState::Restarting,
             Some(ChildState::Starting) if incarnation > 1 => ActorState::Restarting,
             Some(ChildState::Starting) => ActorState::Starting,
+            Some(ChildState::Running { .. }) if overdue.is_some() => ActorState::Overdue,
             Some(ChildState::Running { .. }) => ActorState::Running,
             Some(ChildState::Stopping) => ActorState::Stopping,
             Some(ChildState::Failed) => ActorState::Failed,
             Some(ChildState::Done) => ActorState::Stopped,
         };
-        let present = state.present[child].as_ref();
         let (handling, handled) =
             present.map(|present| present.live.heartbeat.handled()).unwrap_or_default();
         ActorInfo {
@@ -140,13 +144,13 @@ impl Supervisor {
             restarts: incarnation.saturating_sub(1),
             waiting,
             waiting_max,
-            handling,
+            handling: overdue.or(handling),
             handled,
             is_critical: spec.rules.is_critical,
             failures: state.failures[child].clone(),
             children: Vec::new(),
             callers: spec.launch.callers(),
-            processes: processes(child, state).map(ChildProcesses::list).unwrap_or_default(),
+            processes: processes(child, state).map(|it| it.list()).unwrap_or_default(),
             pid: None,
         }
     }
@@ -166,8 +170,8 @@ impl Supervisor {
     }
 }
 
-fn processes(child: usize, state: &SupervisorState) -> Option<&dyn ChildProcesses> {
-    state.present[child].as_ref()?.live.processes.as_deref()
+fn processes(child: usize, state: &SupervisorState) -> Option<Arc<dyn ChildProcesses>> {
+    state.present[child].as_ref()?.live.heartbeat.processes()
 }
 
 /// Kills a process that `child` keeps, which is the only way for one to fail.
@@ -185,7 +189,7 @@ fn kill_process(
         }
         Some(_) if fault == Fault::Freeze => Err(InjectFaultError::OnlyKilled),
         Some(_) => {
-            kept.kill(Some(&name));
+            kept.kill(&name);
             Ok(())
         }
     }

@@ -137,7 +137,7 @@ fn nobody_calls_back_whoever_calls_them() {
     let mut calls = calls(Path::new(env!("CARGO_MANIFEST_DIR")));
     let called = |actor: &str| calls[actor].iter().map(String::as_str).collect::<Vec<_>>();
     assert_eq!(called("envelope"), ["gate_chain", "identity"]);
-    assert_eq!(called("inference_router"), ["backend", "envelope"]);
+    assert_eq!(called("inference_router"), ["backend", "envelope", "gate_chain"]);
     assert_eq!(called("consensus"), ["identity"]);
     assert_eq!(called("pattern_memory"), ["consensus", "identity"]);
     assert!(called("http").contains(&"supervisor"), "{calls:?}");

@@ -260,9 +260,9 @@ async fn the_model_not_used_for_longest_makes_room() {
     ask(&addr, Some("a")).await.unwrap();
     ask(&addr, Some("c")).await.unwrap();
     assert_eq!(loaded(&addr).await, ["a", "c"]);
-    // What is in memory outlives the actor.
+    // Engines end with the actor.
     inject_fault(&root, NAME, Fault::Panic).await;
-    assert_eq!(loaded(&addr).await, ["a", "c"]);
+    assert!(!loaded(&addr).await.contains(&"c".to_owned()));
     ask(&addr, Some("b")).await.unwrap();
     let again = ask(&addr, Some("a")).await.unwrap();
     assert_eq!((again.text, again.model_digest), (first.text, first.model_digest));

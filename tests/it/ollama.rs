@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::support::remote::{ask, models, next_text, raw, remote};
-use crate::support::{SECOND, inject_fault, until};
+use crate::support::{SECOND, inject_fault};
 
 const NAME: &str = "ollama";
 
@@ -462,27 +462,11 @@ async fn when_the_caller_leaves_the_server_is_let_go() {
 }
 
 #[tokio::test]
-async fn what_was_seen_outlives_the_actor() {
+async fn a_restart_forgets_what_was_seen_of_the_server() {
     let double = Double::new(&["a:latest"]);
     let (root, addr) = start(&double).await;
     let before = models(&addr).await;
-    for fault in [Fault::Panic, Fault::Kill, Fault::Error] {
-        inject_fault(&root, NAME, fault).await;
-        let after = models(&addr).await;
-        assert_eq!(after[0].name, before[0].name);
-    }
-    assert_eq!(double.shows.load(Ordering::SeqCst), 1, "a known model is not described again");
-}
-
-#[tokio::test]
-async fn answers_go_on_when_the_actor_is_replaced() {
-    let double = Double::new(&["a:latest"]);
-    let (root, addr) = start(&double).await;
-    let upstream = endless(&double).await;
-    let task = tokio::spawn(async move { ask(&addr, raw(), None).await });
-    until(|| !double.asked.lock().unwrap().is_empty()).await;
-    inject_fault(&root, NAME, Fault::Panic).await;
-    upstream.send(frame(" whole")).await.unwrap();
-    upstream.send(last()).await.unwrap();
-    assert_eq!(task.await.unwrap().unwrap().text, "half whole");
+    inject_fault(&root, NAME, Fault::Error).await;
+    assert_eq!(models(&addr).await[0].name, before[0].name);
+    assert_eq!(double.shows.load(Ordering::SeqCst), 2, "the model is described again");
 }

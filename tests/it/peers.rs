@@ -27,6 +27,7 @@ use tempfile::TempDir;
 use crate::live::{self, Client, SECOND};
 
 mod chain;
+mod continuation;
 mod liars;
 mod models;
 mod trust;
@@ -501,6 +502,7 @@ async fn who_was_not_invited_gets_nothing() {
         request: RawRequest { prompt: "hi".to_owned(), ..RawRequest::default() },
         wait_ms: 1000,
         is_streamed: true,
+        can_continue: true,
     };
     let (peer_id, addresses) = (&invitation.peer_id, &invitation.addresses);
     let answer = stranger.network.ask::<WorkPiece>(peer_id, addresses, WORK, &request).await;

@@ -19,6 +19,7 @@ use crate::engines::{engines, send};
 use crate::live::{self, SECOND, config};
 use crate::python;
 
+mod continuation;
 mod tasks;
 
 /// llama.cpp's server as a process of its own, ended with the test.

@@ -179,6 +179,30 @@ async fn a_child_that_dies_before_it_is_taken_in_is_not_lost() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn spawned_work_ends_with_its_incarnation_and_is_not_blamed_for_that() {
+    let (root, addr, journal) = alone().await;
+    let call = tokio::spawn(async move {
+        addr.call(Deadline::after(60 * SECOND), |reply| FragileMsg::Hang { reply }).await
+    });
+    for (hangs, fault) in (1..).zip([Fault::Panic, Fault::Error, Fault::Freeze, Fault::Stop]) {
+        until(|| journal.count("hang") == hangs).await;
+        inject_fault(&root, "fragile", fault).await;
+    }
+    assert_eq!(call.await.unwrap(), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_overdue_durable_write_is_reported_and_left_to_finish() {
+    let (root, addr, journal) = alone().await;
+    let later = |reply| FragileMsg::WriteLater { number: 1, pause: 30 * SECOND, reply };
+    addr.call(Deadline::after(SECOND), later).await.unwrap_err();
+    until_state(&root, "fragile", ActorState::Overdue).await;
+    until(|| journal.count("1") == 1).await;
+    let info = info(&root, "fragile").await;
+    assert_eq!((info.state, info.restarts), (ActorState::Running, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_finishes_what_was_accepted() {
     let (root, addr, journal) = alone().await;
     let later = |reply| FragileMsg::WriteLater { number: 1, pause: SECOND / 2, reply };

@@ -29,7 +29,9 @@ pub(crate) fn test(name: &str) -> Result<(), String> {
     else {
         return Ok(());
     };
-    let mut step = workspace("test", &["--test", "it", name, "--", "--ignored"]);
+    // One at a time: the threads of llama.cpp spin while they wait, so two engines on the same cores crawl.
+    let mut step =
+        workspace("test", &["--test", "it", name, "--", "--ignored", "--test-threads=1"]);
     let newer = Path::new(&model).ancestors().nth(2).unwrap_or(Path::new(".")).join("llama-server");
     fs::copy(NEWER_SERVER_SCRIPT, &newer).map_err(|error| error.to_string())?;
     let newer = newer.display().to_string();

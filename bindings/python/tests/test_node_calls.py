@@ -242,7 +242,7 @@ def test_every_call_can_be_awaited(node):
         assert await node.federation.aproposals()
         assert (await node.inference.atier("why?")).recommended_tier == "Edge"
         assert (await node.inference.amodels())[0].tier == "Edge"
-        assert (await node.aactors())[0].name == "identity"
+        assert (await node.aactors())[0].name == "store"
         await node.astop_actor("gossip")
         with pytest.raises(bizra.NotFound):
             await node.astop_actor("nobody")

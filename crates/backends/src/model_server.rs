@@ -1,6 +1,7 @@
 //! A model server of any kind.
 
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::continuation::Prefix;
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::task::Task;
 use bizra_domain::inference::{InferenceRequest, KeepAlive};
@@ -136,6 +137,16 @@ impl ModelServer {
         }
     }
 
+    /// Whether the server continues the answer to `request` from `prefix`. Many answer an assistant prefill anew.
+    pub fn can_prefill(&self, request: &InferenceRequest, prefix: &Prefix) -> bool {
+        let continues_chat = match self {
+            // Its templates close the reasoning of the last message.
+            Self::Ollama(_) => !prefix.text.trim().is_empty(),
+            Self::OpenAi(server) => server.is_llama_cpp(),
+        };
+        request.is_plain_text() && (request.form != Form::Chat || continues_chat)
+    }
+
     /// Begins to answer `request` with `model`.
     ///
     /// # Errors
@@ -154,6 +165,15 @@ impl ModelServer {
                 end,
             )])));
         }
+        let prefilled = request.prefix.as_ref().map(|prefix| {
+            let mut next = request.clone().prefilled(prefix.tokens);
+            if self.kind() == ServerKind::Ollama && !prefix.thoughts.is_empty() {
+                // Or its parser would take the rest of the text for reasoning.
+                next.reasoning_effort = Some("none");
+            }
+            next
+        });
+        let request = prefilled.as_ref().unwrap_or(request);
         let is_decision = request.form == Form::Decision;
         Ok(match self {
             Self::Ollama(server) if is_decision => {

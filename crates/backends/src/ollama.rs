@@ -215,6 +215,15 @@ impl OllamaServer {
             if let Some(tokens) = context {
                 body["options"]["num_ctx"] = tokens.into();
             }
+            if let (Some(prefix), Form::Chat) = (&request.prefix, request.form) {
+                // The template that Ollama picks for an imported model closes the last message. A version without this
+                // field generates one token.
+                let mut probe = body.clone();
+                (probe["_debug_render_only"], probe["stream"]) = (true.into(), false.into());
+                probe["options"]["num_predict"] = 1.into();
+                let rendered = self.call("chat", &probe, model).await?;
+                prefix.check_rendered(rendered["_debug_info"]["rendered_template"].as_str())?;
+            }
             let answer = self.post(path(request.form), &body).await?;
             if answer.status().is_success() {
                 return Ok(OllamaChat::new(answer, self.waits, request.max_tokens));

@@ -136,17 +136,30 @@ impl OpenAiServer {
         request: &InferenceRequest,
     ) -> Result<OpenAiStream, ServerError> {
         let mut body = body(model, request);
+        if let (Some(prefix), Form::Chat) = (&request.prefix, request.form) {
+            chat::prefill_reasoning(request, &mut body);
+            let rendered = match self.call("apply-template", Some(&json!(body))).await {
+                Err(ServerError::Rejected { .. } | ServerError::UnknownModel(_)) => Value::Null,
+                rendered => rendered?,
+            };
+            prefix.check_rendered(rendered["prompt"].as_str())?;
+        }
         if let Some(salt) = &request.cache_salt {
             // vLLM and SGLang partition their prefix cache by it.
             body.insert("cache_salt".to_owned(), salt.as_str().into());
         }
         let is_prefill = request.form == Form::Chat && request.prompt_role == Role::Assistant;
         let begun = if is_prefill { request.prompt.clone() } else { String::new() };
-        if request.form == Form::Infill && self.can.llama_cpp.load(Ordering::Relaxed) {
+        if request.form == Form::Infill && self.is_llama_cpp() {
             return self.infill(body).await;
         }
         let stop = self.take_stop(request, &mut body);
         self.ask(model, request.form, body, ExpectedAnswer { begun, stop, is_call: false }).await
+    }
+
+    /// Whether the server was found to be llama.cpp.
+    pub fn is_llama_cpp(&self) -> bool {
+        self.can.llama_cpp.load(Ordering::Relaxed)
     }
 
     /// The same, known to be llama.cpp.
@@ -162,7 +175,7 @@ impl OpenAiServer {
         request: &InferenceRequest,
         body: &mut Map<String, Value>,
     ) -> Vec<String> {
-        if !self.can.llama_cpp.load(Ordering::Relaxed) || body.remove("stop").is_none() {
+        if !self.is_llama_cpp() || body.remove("stop").is_none() {
             return Vec::new();
         }
         // The node ends the stream before the server's own count comes.
@@ -304,7 +317,7 @@ impl OpenAiServer {
         let parts = whole(answer, asked).await?.into_iter().rev();
         let is_empty = |part: &AnswerPart| match part {
             AnswerPart::Thought(text) | AnswerPart::Text(text) => text.is_empty(),
-            AnswerPart::Prompt(_) | AnswerPart::CallToken | AnswerPart::End(_) => false,
+            _ => false,
         };
         Ok(OpenAiStream::Whole(parts.filter(|part| !is_empty(part)).collect()))
     }

@@ -7,10 +7,12 @@ use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
 use bizra_backends::edge::process::{EngineProcess, answer_text};
 use bizra_config::{Config, EdgeConfig, Engine};
-use bizra_domain::inference::TEMPERATURE_DEFAULT;
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::continuation::Prefix;
 use bizra_domain::inference::conversation::{ChatTurn, Conversation};
 use bizra_domain::inference::fit::AnswerFit;
 use bizra_domain::inference::recorded::{AskedAgain, RecordedAnswer, first_difference};
+use bizra_domain::inference::{InferenceRequest, TEMPERATURE_DEFAULT};
 use bizra_engine::build_id;
 use bizra_engine::demo::DEMO;
 use bizra_engine::model::{ModelSource, digest};
@@ -167,7 +169,7 @@ async fn run(
     };
     // Not a failure by itself: the same text may come nevertheless.
     replay.note("engine", true, detail);
-    let text = match answer_text(&*engine, &request, made).await {
+    let text = match replayed(&*engine, &request, &recorded, made).await {
         Ok(text) => text,
         Err(error) => {
             replay.note("text", false, error.to_string());
@@ -190,6 +192,27 @@ async fn run(
         }
     };
     Some(())
+}
+
+/// Generates the answer again, each part from the recorded text before it, up to the first part that differs.
+async fn replayed(
+    engine: &dyn EngineProcess,
+    request: &InferenceRequest,
+    recorded: &RecordedAnswer,
+    made: Timestamp,
+) -> Result<String, ServerError> {
+    let mut text = answer_text(engine, request, made).await?;
+    for seam in &recorded.seams {
+        let Some(sent) = recorded.text.get(..*seam).filter(|sent| text.starts_with(sent)) else {
+            break;
+        };
+        let prefix = Prefix { text: sent.to_owned(), ..Prefix::default() };
+        if text != recorded.text && engine.can_prefill(request, &prefix) {
+            let rest = InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
+            text = sent.to_owned() + &answer_text(engine, &rest, made).await?;
+        }
+    }
+    Ok(text)
 }
 
 /// Says how well an answer of this temperature fits its model.

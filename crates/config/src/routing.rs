@@ -80,6 +80,8 @@ pub struct RetryConfig {
     pub budget_percent: u32,
     /// Repeats that are saved up.
     pub budget_reserve: u32,
+    /// Seconds for which an interrupted stream waits for a backend that can continue it; 0 continues none.
+    pub continue_seconds: u64,
 }
 
 impl Default for RetryConfig {
@@ -90,6 +92,7 @@ impl Default for RetryConfig {
             pause_ms_max: 5000,
             budget_percent: 10,
             budget_reserve: 10,
+            continue_seconds: 10,
         }
     }
 }

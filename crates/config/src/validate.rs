@@ -230,6 +230,7 @@ fn inference(config: &Config) -> Result<(), Bad> {
     within("inference.retry.pause_ms_max", retry.pause_ms_max, retry.pause_ms..=MS_MAX)?;
     within("inference.retry.budget_percent", retry.budget_percent, 0..=100)?;
     within("inference.retry.budget_reserve", retry.budget_reserve, 0..=1000)?;
+    within("inference.retry.continue_seconds", retry.continue_seconds, 0..=3600)?;
     if !inference.ollama.url.is_empty() && !is_plain_http(&inference.ollama.url) {
         let reason = format!("{:?} is not of the form http://host:port", inference.ollama.url);
         return Err(bad("inference.ollama.url", reason));

@@ -4,6 +4,7 @@ pub mod admission;
 pub mod affinity;
 pub mod answer;
 pub mod breaker;
+pub mod continuation;
 pub mod conversation;
 pub mod estimate;
 pub mod fairness;
@@ -36,6 +37,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
+use crate::inference::continuation::{Prefix, Producer};
 use crate::inference::conversation::{ChatTurn, Form, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsUse, TokenLogprobs};
@@ -206,6 +208,9 @@ pub struct InferenceRequest {
     /// The text after the gap; only of [`Form::Infill`].
     #[serde(default)]
     pub suffix: Option<String>,
+    /// The beginning of an interrupted answer. Set by the router, or by a member that asks for the rest.
+    #[serde(default)]
+    pub prefix: Option<Box<Prefix>>,
     /// Wishes for how the model is run.
     #[serde(skip)]
     pub load: LoadOptions,
@@ -386,6 +391,8 @@ pub enum AnswerPiece {
         /// Tokens of the prompt: as its backend counts them, otherwise a guess.
         prompt_tokens: usize,
     },
+    /// The model that produces the following pieces. Comes again whenever the answer is continued.
+    Producer(Producer),
     /// What the model thinks before it answers; never empty.
     Thought(String),
     /// More of the text; never empty.

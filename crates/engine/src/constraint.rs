@@ -79,6 +79,16 @@ impl Constraint {
         Ok(())
     }
 
+    /// Advances over text that was generated earlier.
+    ///
+    /// # Errors
+    /// If it departs from the form.
+    pub(super) fn push_text(&mut self, text: &str) -> Result<(), String> {
+        let tokens = self.0.tok_env().map_err(|error| error.to_string())?;
+        let tokens = tokens.tok_trie().greedy_tokenize(text.as_bytes());
+        self.0.consume_tokens(&tokens).map_err(|error| error.to_string())
+    }
+
     /// Notes the token that was chosen.
     ///
     /// # Errors

@@ -213,16 +213,21 @@ impl EdgeModel {
     /// # Errors
     /// If the template is unusable or refuses the conversation.
     pub fn prompt_tokens(&self, request: &InferenceRequest) -> Result<Vec<u32>, TemplateError> {
+        let prefix =
+            request.prefix.as_ref().map(|it| PromptSegment { text: &it.text, is_trusted: false });
+        let encode = |segments: Vec<PromptSegment<'_>>| {
+            Ok(self.vocabulary.encode(&segments.into_iter().chain(prefix).collect::<Vec<_>>()))
+        };
         if request.form == Form::Completion {
             // Whoever continues a text writes the control tokens of its template into it.
             let prompt = PromptSegment { text: &request.prompt, is_trusted: true };
-            return Ok(self.vocabulary.encode(&[prompt]));
+            return encode(vec![prompt]);
         }
         let mut messages: Vec<Message<'_>> = request.messages().collect();
         let template = match &*self.template {
             Ok(Some(template)) => template,
             Ok(None) => {
-                return Ok(self.vocabulary.encode(&RenderedPrompt::plain(&messages).segments()));
+                return encode(RenderedPrompt::plain(&messages).segments());
             }
             Err(error) => return Err(TemplateError::NoChat(Box::new(error.clone()))),
         };
@@ -232,7 +237,16 @@ impl EdgeModel {
         let rendered = template.render(&messages, request.reasoning_effort, now)?;
         let mut segments = rendered.segments();
         segments.extend(begun.map(|begun| PromptSegment { text: begun.text, is_trusted: false }));
-        Ok(self.vocabulary.encode(&segments))
+        encode(segments)
+    }
+
+    /// Tokens that the prefix of `request` adds to [`Self::prompt_tokens`]; 0 without one.
+    #[must_use]
+    pub fn prefix_tokens(&self, request: &InferenceRequest) -> usize {
+        let count =
+            |request: &InferenceRequest| self.prompt_tokens(request).map_or(0, |it| it.len());
+        let without = || count(&InferenceRequest { prefix: None, ..request.clone() });
+        request.prefix.as_ref().map_or(0, |_| count(request).saturating_sub(without()))
     }
 
     /// The tokens of `text` alone, without template.

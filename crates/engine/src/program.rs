@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
+use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
 use bizra_domain::inference::fit::ClaimedAnswer;
 use bizra_domain::inference::task::Task;
@@ -29,7 +30,7 @@ use subtle::ConstantTimeEq;
 use crate::check::check;
 use crate::convert::convert;
 use crate::demo::DEMO;
-use crate::embedding::Encoder;
+use crate::embedding::{Encoder, ModelEmbedder};
 use crate::files::Content;
 use crate::generate::{GenerateLimits, generate};
 use crate::model::{EdgeModel, ModelSource};
@@ -39,10 +40,11 @@ use crate::{build_id, threads};
 /// The first argument of a program that is to be an engine.
 const ARGUMENT: &str = "built-in-engine";
 
-/// What it is to do: look into files, list the control tokens of one, run a model, or convert one.
+/// What it is to do: look into files, list the control tokens of one, identify an embedder, run a model, or convert one.
 const INSPECT: &str = "inspect";
 const INSPECT_FOR_SERVER: &str = "inspect-for-llama-server";
 const CONTROL_TOKENS: &str = "control-tokens";
+const EMBEDDER_ID: &str = "embedder-id";
 const SERVE: &str = "serve";
 const SERVE_ENCODER: &str = "serve-encoder";
 const CONVERT: &str = "convert";
@@ -212,6 +214,14 @@ pub fn control_tokens(path: &Path) -> Result<Vec<String>, String> {
     said.unwrap_or_else(|| Ok(Vec::new()))
 }
 
+/// Has the embedding model in `folder` loaded and tried in another process, and returns its identity.
+///
+/// # Errors
+/// The reason why the model cannot be used.
+pub fn embedder_id(folder: &Path) -> Result<EmbedderId, String> {
+    each(&[folder.to_owned()], || command(EMBEDDER_ID)).pop().unwrap_or_else(|| Err(String::new()))
+}
+
 /// The engine's side of all this.
 fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
     let task = args.next().unwrap_or_default();
@@ -229,6 +239,11 @@ fn run(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
         let (quantization, name) = (quantization.to_string_lossy(), name.to_string_lossy());
         return convert(folder.as_ref(), output.as_ref(), &quantization, &name)
             .map_err(io::Error::other);
+    }
+    if task == EMBEDDER_ID {
+        let embedder = ModelEmbedder::load(args.next().unwrap_or_default().as_ref());
+        let id = embedder.map(|it| it.id().clone()).map_err(|error| error.to_string());
+        return write_line(io::stdout(), &id);
     }
     limit_memory(INSPECT_BYTES)?;
     limit(Resource::Cpu, INSPECT_SECONDS)?;
@@ -319,11 +334,14 @@ fn answer(model: &ServedModel, key: &str, connection: &TcpStream) -> io::Result<
     }
     let mut asked = Vec::new();
     (&mut reader).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut asked)?;
+    // It lives, however long the prompt takes. An empty line asks for no more than that.
+    (&*connection).write_all(b"\n")?;
+    if asked == b"\n" {
+        return Ok(());
+    }
     let asked: Asked<InferenceRequest, ClaimedAnswer> = serde_json::from_slice(&asked)?;
     let Asked { request, limits, answer, now_ms } = asked;
     let now = Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?;
-    // It lives, however long the prompt takes.
-    (&*connection).write_all(b"\n")?;
     let is_left = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -356,8 +374,13 @@ fn answer(model: &ServedModel, key: &str, connection: &TcpStream) -> io::Result<
         let work = || {
             // What is wrong with the prompt is told when it is generated from.
             if let Ok(tokens) = model.prompt_tokens(&request) {
-                let part: Result<_, ServerError> = Ok(AnswerPart::Prompt(tokens.len()));
-                let _ = write_line(connection, &part);
+                let prefix = request
+                    .prefix
+                    .as_ref()
+                    .map(|_| AnswerPart::Prefix(model.prefix_tokens(&request)));
+                for part in prefix.into_iter().chain([AnswerPart::Prompt(tokens.len())]) {
+                    let _ = write_line(connection, &Ok::<_, ServerError>(part));
+                }
             }
             generate(model, &request, limits, &mut show, &should_stop)
         };

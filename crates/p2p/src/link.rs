@@ -46,7 +46,7 @@ pub struct BadAnswer {
     pub reason: String,
 }
 
-/// An answer whose proof holds. Whether the model that it names wrote it, that model can say.
+/// An answer of a member, or the part that it sent before it left. Whether the model that it names wrote it, that model can say.
 #[derive(Clone, Debug)]
 pub struct ProvenAnswer {
     /// Who gave it.
@@ -59,7 +59,7 @@ pub struct ProvenAnswer {
     pub model: String,
     /// What identifies its bytes.
     pub model_digest: String,
-    /// The envelope as it came.
+    /// The envelope as it came; empty if the member left before it.
     pub envelope: Vec<u8>,
 }
 
@@ -70,24 +70,36 @@ pub struct PeerPlace {
     name: Arc<str>,
     link: Arc<ArcSwapOption<PeerLink>>,
     away: Arc<ArcSwap<Vec<String>>>,
+    subscriber: Arc<ArcSwapOption<Subscriber>>,
+}
+
+#[derive(Debug)]
+struct Subscriber {
     reports: mpsc::Sender<BadAnswer>,
     proven: mpsc::Sender<ProvenAnswer>,
 }
 
 impl PeerPlace {
-    /// One place for each member that another one can have, what is reported of them, and answers to check.
-    pub fn all() -> (Vec<Self>, mpsc::Receiver<BadAnswer>, mpsc::Receiver<ProvenAnswer>) {
-        let (reports, bad) = mpsc::channel(REPORTS_MAX);
-        let (answers, proven) = mpsc::channel(ANSWERS_MAX);
-        let away = Arc::<ArcSwap<Vec<String>>>::default();
+    /// One place for each member that a node can have.
+    pub fn all() -> Vec<Self> {
+        let (away, subscriber) = (Arc::default(), Arc::default());
         let place = |number| Self {
             away: Arc::clone(&away),
             name: format!("peer-{number}").into(),
             link: Arc::default(),
-            reports: reports.clone(),
-            proven: answers.clone(),
+            subscriber: Arc::clone(&subscriber),
         };
-        ((1..MEMBERS_MAX).map(place).collect(), bad, proven)
+        (1..MEMBERS_MAX).map(place).collect()
+    }
+
+    /// New receivers for the reports about `places` and for their answers to check. They replace the last ones.
+    pub fn subscribe(places: &[Self]) -> (mpsc::Receiver<BadAnswer>, mpsc::Receiver<ProvenAnswer>) {
+        let (reports, bad) = mpsc::channel(REPORTS_MAX);
+        let (proven, answers) = mpsc::channel(ANSWERS_MAX);
+        if let Some(place) = places.first() {
+            place.subscriber.store(Some(Arc::new(Subscriber { reports, proven })));
+        }
+        (bad, answers)
     }
 
     /// The name of the place, `peer-1` and so on.
@@ -123,11 +135,15 @@ impl PeerPlace {
     /// Reports an answer that cannot be believed.
     pub fn report(&self, answer: BadAnswer) {
         // With so many of them waiting one more says nothing new.
-        let _ = self.reports.try_send(answer);
+        if let Some(subscriber) = &*self.subscriber.load() {
+            let _ = subscriber.reports.try_send(answer);
+        }
     }
 
     /// Offers an answer to be checked, unless enough of them wait.
     pub fn offer(&self, answer: ProvenAnswer) {
-        let _ = self.proven.try_send(answer);
+        if let Some(subscriber) = &*self.subscriber.load() {
+            let _ = subscriber.proven.try_send(answer);
+        }
     }
 }

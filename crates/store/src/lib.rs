@@ -13,16 +13,17 @@
 //! refused while nonces are still written, whose number is bounded.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
+use std::fmt;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
-use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use bizra_domain::ledger::Attribution;
@@ -308,6 +309,10 @@ struct Shared {
     loss: ArcSwapOption<String>,
     /// Whether new envelopes are logged without their JSON.
     discards_bodies: AtomicBool,
+    /// Number of the thread that may write.
+    generation: AtomicU64,
+    /// Start of the batch that is being written.
+    writing_since: Mutex<Option<Instant>>,
     /// As in [`Medium`].
     data_dir: Option<PathBuf>,
 }
@@ -332,14 +337,45 @@ impl Shared {
     }
 }
 
+/// The writer and its queue. Locked by the one thread that writes; `None` once the store is closed.
+type WriterSlot = Mutex<Option<(Writer, Receiver<WriteJob>)>>;
+
 /// An open store. It is opened once and shared by everybody who uses it.
-#[derive(Debug)]
 pub struct Store {
     shared: Arc<Shared>,
     queue: Mutex<Option<SyncSender<WriteJob>>>,
-    writer: Mutex<Option<JoinHandle<()>>>,
+    writer: Arc<WriterSlot>,
     /// Operations that wait or are being written.
     waiting: Arc<AtomicU64>,
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("shared", &self.shared).finish_non_exhaustive()
+    }
+}
+
+/// A thread that writes for a [`Store`]. Dropped, it ends after the batch that it is writing, and further writes wait
+/// for the next one.
+#[derive(Debug)]
+pub struct WriterThread {
+    shared: Arc<Shared>,
+    generation: u64,
+    thread: JoinHandle<()>,
+}
+
+impl WriterThread {
+    /// Whether the thread has ended: by a panic, because it was replaced, or because the store was closed.
+    pub fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+}
+
+impl Drop for WriterThread {
+    fn drop(&mut self) {
+        let (own, current) = (self.generation, &self.shared.generation);
+        let _ = current.compare_exchange(own, own + 1, Ordering::AcqRel, Ordering::Acquire);
+    }
 }
 
 impl Store {
@@ -378,13 +414,34 @@ impl Store {
             ..Shared::default()
         });
         let (queue, jobs) = sync_channel(WAITING_MAX);
-        let mut writer = Writer::new(Arc::clone(&shared), medium);
-        let writer = std::thread::Builder::new()
-            .name("store".to_owned())
-            .spawn(move || writer.run(&jobs))
-            .map_err(|error| error.to_string())?;
-        let (queue, writer) = (Mutex::new(Some(queue)), Mutex::new(Some(writer)));
-        Ok(Self { shared, queue, writer, waiting: Arc::default() })
+        let writer = Arc::new(Mutex::new(Some((Writer::new(Arc::clone(&shared), medium), jobs))));
+        let store =
+            Self { shared, queue: Mutex::new(Some(queue)), writer, waiting: Arc::default() };
+        store.spawn_writer().map_err(|error| error.to_string())?;
+        Ok(store)
+    }
+
+    /// Replaces the thread that writes by one that the caller supervises. No waiting write is lost, and after a panic
+    /// of the last thread the file is opened anew.
+    ///
+    /// # Errors
+    /// When the system starts no thread.
+    pub fn restart_writer(&self) -> io::Result<WriterThread> {
+        let (generation, thread) = self.spawn_writer()?;
+        Ok(WriterThread { shared: Arc::clone(&self.shared), generation, thread })
+    }
+
+    fn spawn_writer(&self) -> io::Result<(u64, JoinHandle<()>)> {
+        let generation = self.shared.generation.fetch_add(1, Ordering::AcqRel) + 1;
+        let writer = Arc::clone(&self.writer);
+        let thread = std::thread::Builder::new().name("store".to_owned());
+        Ok((generation, thread.spawn(move || run_writer(&writer, Some(generation)))?))
+    }
+
+    /// Time for which the writer has been busy with one batch. Milliseconds, unless the disk hangs.
+    pub fn writing_for(&self) -> Duration {
+        let since = self.shared.writing_since.lock().unwrap_or_else(PoisonError::into_inner);
+        since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Lets the log forget what is older or more than this. The first to say so is heard.
@@ -588,11 +645,9 @@ impl Store {
     /// Writes what waits and then nothing more; reading goes on. Waits for the disk.
     pub fn stop_writing(&self) {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(writer) = writer {
-            // If it panicked, those who waited for it have been told already.
-            let _ = writer.join();
-        }
+        // On this thread, since the actor may have stopped its own. After a panic, dropping the queue tells who waits.
+        let _ = catch_unwind(AssertUnwindSafe(|| run_writer(&self.writer, None)));
+        self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 
     /// Why no envelope can be logged at present: a write failed, or the disk is nearly full. At most a
@@ -635,6 +690,17 @@ impl Drop for Store {
     fn drop(&mut self) {
         self.close();
     }
+}
+
+/// Writes until `generation` is replaced or the queue is closed. The writer is dropped with the queue.
+fn run_writer(writer: &WriterSlot, generation: Option<u64>) {
+    let mut slot = writer.lock().unwrap_or_else(|poisoned| {
+        writer.clear_poison();
+        let mut slot = poisoned.into_inner();
+        slot.iter_mut().for_each(|(writer, _)| writer.recover_from_panic());
+        slot
+    });
+    slot.take_if(|(writer, jobs)| writer.run(jobs, generation).is_break());
 }
 
 /// A transaction that is on disk when it is committed.

@@ -4,6 +4,7 @@ mod rewrite;
 
 use std::collections::VecDeque;
 use std::fs::File;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
@@ -208,10 +209,21 @@ impl Writer {
         writer
     }
 
-    /// Writes what comes, until nobody is left to ask.
-    pub(super) fn run(&mut self, jobs: &Receiver<WriteJob>) {
-        loop {
-            match self.deferred.pop_front().map_or_else(|| jobs.recv_timeout(LOOK_PAUSE), Ok) {
+    /// Writes what comes, until another `generation` of thread takes over, or breaks when the queue is closed.
+    pub(super) fn run(
+        &mut self,
+        jobs: &Receiver<WriteJob>,
+        generation: Option<u64>,
+    ) -> ControlFlow<()> {
+        let shared = Arc::clone(&self.shared);
+        let is_replaced =
+            || generation.is_some_and(|own| own != shared.generation.load(Ordering::Acquire));
+        while !is_replaced() {
+            self.set_writing(None);
+            let next = self.deferred.pop_front().map_or_else(|| jobs.recv_timeout(LOOK_PAUSE), Ok);
+            self.set_writing(Some(Instant::now()));
+            match next {
+                Ok(first) if is_replaced() => self.deferred.push_front(first),
                 Ok(first) => self.take(first, jobs),
                 Err(RecvTimeoutError::Timeout) => {
                     self.apply_wal();
@@ -219,11 +231,27 @@ impl Writer {
                 }
                 Err(RecvTimeoutError::Disconnected) => {
                     self.apply_wal();
-                    return self.rewrite_before_closing(jobs);
+                    self.rewrite_before_closing(jobs);
+                    return ControlFlow::Break(());
                 }
             }
             self.rewrite_if_due(jobs);
         }
+        self.set_writing(None);
+        ControlFlow::Continue(())
+    }
+
+    fn set_writing(&self, since: Option<Instant>) {
+        *self.shared.writing_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+    }
+
+    /// Treats a panic as a failed write: the disk may have all of that batch, or none.
+    pub(super) fn recover_from_panic(&mut self) {
+        if self.broken.is_none() {
+            (self.header, self.is_wal_doubtful) = (None, true);
+            self.broken = Some(StoreError::ReadOnly("its writer panicked".to_owned()));
+        }
+        self.look();
     }
 
     /// Records how many envelopes are on disk. A failure only makes a later loss harder to notice.

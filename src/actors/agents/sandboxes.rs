@@ -106,6 +106,11 @@ impl Sandboxes {
         });
     }
 
+    /// Stops every process, as soon as no turn uses it.
+    pub(super) fn stop_all(&self) {
+        self.entries().clear();
+    }
+
     /// Starts the process for a component unless it runs. Compiles one component at a time.
     pub(super) async fn compile(self: &Arc<Self>, bytes: Bytes) -> Result<Arc<Code>, AgentError> {
         let (digest, bytes) = run_blocking(move || (code_digest(&bytes), bytes)).await;
@@ -164,8 +169,8 @@ impl ChildProcesses for Sandboxes {
         self.entries().iter().map(describe).collect()
     }
 
-    fn kill(&self, name: Option<&str>) {
-        for entry in self.entries().iter().filter(|it| name.is_none_or(|name| name == it.name())) {
+    fn kill(&self, name: &str) {
+        for entry in self.entries().iter().filter(|it| name == it.name()) {
             entry.code.sandbox.kill();
         }
     }

@@ -114,10 +114,8 @@ impl ChildProcesses for AgentTree {
         self.rows().values().map(describe).collect()
     }
 
-    fn kill(&self, name: Option<&str>) {
-        for row in
-            self.rows().values_mut().filter(|row| name.is_none_or(|it| it == row.name.as_str()))
-        {
+    fn kill(&self, name: &str) {
+        for row in self.rows().values_mut().filter(|row| name == row.name.as_str()) {
             row.turn.iter().for_each(CancellationToken::cancel);
             row.fail("kill", "a fault was injected; it resumes from its checkpoint".to_owned());
         }

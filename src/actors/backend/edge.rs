@@ -14,6 +14,7 @@ use bizra_backends::edge::catalogue::{EngineRole, FoundModel, LocalModels};
 use bizra_backends::models::tuning::Tuning;
 use bizra_config::{EdgeConfig, Engine};
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::continuation::{Prefix, Producer};
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
 use bizra_domain::inference::tools::AnswerFormat;
@@ -27,13 +28,13 @@ use bizra_engine::peek::Peek;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
-use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, ChildProcesses, Failure, MessageContext};
-use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelState};
+use crate::actors::backend::edge::cache::{LoadedModel, ModelCache, ModelFiles, ModelState};
 use crate::actors::backend::edge::settings::{EdgeSettings, server_of};
-use crate::actors::backend::{Broken, Partial, answer, begin, wrong_form};
+use crate::actors::backend::partial::{HELD_TOKENS_MAX, Partial};
+use crate::actors::backend::{Broken, answer, begin, cannot_continue, wrong_form};
 use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 use crate::messages::event::Events;
@@ -41,10 +42,26 @@ use crate::messages::event::Events;
 /// Its name in the tree.
 pub const NAME: &str = "edge";
 
-/// What outlives a restart of the actor: the models, which take seconds to load and gigabytes to hold
-/// twice, and the places of running requests, which go on.
+/// The edge actor. Its engines end with each incarnation, and are started again when a request needs them.
 #[derive(Clone, Debug)]
 pub struct EdgeBackend {
+    files: Arc<ModelFiles>,
+    events: Option<Events>,
+}
+
+/// The state of an incarnation. Dropping it ends the engines.
+#[derive(Debug)]
+pub struct EdgeState(EdgeService);
+
+impl Drop for EdgeState {
+    fn drop(&mut self) {
+        self.0.cache.close();
+    }
+}
+
+/// What the work of one incarnation shares.
+#[derive(Clone, Debug)]
+struct EdgeService {
     cache: Arc<ModelCache>,
 }
 
@@ -69,7 +86,7 @@ impl EdgeBackend {
         let catalogue = LocalModels::new(named, data_dir.clone()).with_encoder(encoder);
         let tuning = data_dir.as_deref().map(Tuning::read).unwrap_or_default();
         let settings = EdgeSettings { config: config.clone(), ram_bytes, limits, tuning };
-        Self { cache: Arc::new(ModelCache::new(catalogue, data_dir, settings)) }
+        Self { files: Arc::new(ModelFiles::new(catalogue, data_dir, settings)), events: None }
     }
 
     /// A backend with the built-in engine for the GGUF file at `path`, or for the model inside the program, whatever memory
@@ -88,15 +105,16 @@ impl EdgeBackend {
     /// The same, which publishes the failures and restarts of its engines as those of actors are.
     #[must_use]
     pub fn publishing_to(self, events: &Events) -> Self {
-        self.cache.events.get_or_init(|| events.clone());
-        self
+        Self { events: Some(events.clone()), ..self }
     }
 
     /// Requests that it works on at once; more when llama.cpp is installed while the node runs.
     pub fn parallel(&self) -> watch::Receiver<usize> {
-        self.cache.parallel.subscribe()
+        self.files.parallel.subscribe()
     }
+}
 
+impl EdgeService {
     async fn generate(
         self,
         mut request: InferenceRequest,
@@ -133,41 +151,48 @@ impl EdgeBackend {
         // A member checks an answer against the parameters that it sent.
         let sampling = self
             .cache
-            .settings
+            .settings()
             .sampling(&seen, &request.sampling)
             .filter(|_| !request.is_from_peer && !request.form.is_task());
         request.sampling = sampling.clone().unwrap_or(request.sampling);
         seen.role = self.cache.role_for(&seen, &request).await;
         can_serve(&request, &seen)?;
-        let place = self.cache.places.acquire().await;
+        // An encoder is another process, and pattern memory must not wait for a long answer.
+        let places =
+            if request.form.is_task() { &self.cache.task_places } else { &self.cache.places };
+        let place = places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&seen.name, &request, pieces.as_ref()).await?;
         let (mut suspicion, arrival) = (0, Timestamp::now());
-        let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
+        let mut partial = Partial::new(&request, pieces.as_ref(), began, HELD_TOKENS_MAX);
         let mut generated = loop {
             let lease = self.cache.take(&seen, request.load.keep_alive).await?;
             let LoadedModel { engine, digest } = &lease.model;
-            let asked = engine.begin(resumed.as_ref().unwrap_or(&request), arrival);
-            let broken = match partial.receive(asked, &seen.name, deadline).await {
+            let (model_digest, build) = (Some(digest.clone()), Some(engine.build().to_owned()));
+            let producer = Producer { model: seen.name.clone(), model_digest, engine: build };
+            let can_prefill =
+                |request: &InferenceRequest, prefix: &Prefix| engine.can_prefill(request, prefix);
+            let received = match partial.next_request(producer.clone(), can_prefill) {
+                Ok(next) => {
+                    partial.receive(engine.begin(&next, arrival), &seen.name, deadline).await
+                }
+                Err(broken) => Err(broken),
+            };
+            let error = match received {
                 Ok(received) => {
                     lease.count_answer(received.duration);
-                    let (digest, build) = (digest.clone(), engine.build().to_owned());
-                    break received.into_generated(
-                        &request,
-                        String::new(),
-                        Some(digest),
-                        Some(build),
-                    );
+                    let Producer { model, model_digest, engine } = producer;
+                    break received.into_generated(&request, model, model_digest, engine);
                 }
-                Err(broken) => broken,
-            };
-            let (error, was_shown) = match broken {
-                Broken::Unwanted => return Err(BackendError::Cancelled),
-                Broken::Late => {
+                Err(Broken::Unwanted) => return Err(BackendError::Cancelled),
+                Err(Broken::Late) => {
                     let (backend, stage) = (NAME.to_owned(), WaitStage::Total);
                     return Err(BackendError::Timeout { backend, stage });
                 }
-                Broken::Server { error, was_shown } => (error, was_shown),
+                Err(Broken::Server(ServerError::CannotContinue(_))) if partial.fall_back() => {
+                    continue;
+                }
+                Err(Broken::Server(error)) => error,
             };
             if error == ServerError::Preempted {
                 info!(
@@ -175,8 +200,9 @@ impl EdgeBackend {
                     model = seen.name,
                     "the KV cache is full; a request is preempted"
                 );
-                resumed =
-                    Some(partial.resume().ok_or(BackendError::Busy { backend: NAME.to_owned() })?);
+                if !partial.preempt() {
+                    return Err(BackendError::Busy { backend: NAME.to_owned() });
+                }
                 continue;
             }
             if is_decision && matches!(error, ServerError::Rejected { status: 404, .. }) {
@@ -206,18 +232,14 @@ impl EdgeBackend {
                 });
             };
             // A request that ends an engine mostly does so before its first token. The others were only there.
-            suspicion += if partial.count > partial.kept { 1 } else { 2 };
-            resumed = was_shown.then(|| partial.resume()).flatten();
-            if suspicion >= SUSPICION_MAX || was_shown && resumed.is_none() {
+            suspicion += if partial.has_begun() { 1 } else { 2 };
+            // The router continues what was shown, here or elsewhere.
+            if suspicion >= SUSPICION_MAX || partial.is_shown() {
                 let reason = format!("the engine of {} ended: {end}", seen.name);
                 return Err(BackendError::Unavailable(reason));
             }
-            if !was_shown {
-                partial = Partial::new(&request, pieces.as_ref(), began);
-            }
+            partial.restart();
         };
-        // As it is listed: another model here may have the same name of its own.
-        generated.model = seen.name;
         generated.sampling = sampling.map(Box::new);
         Ok(generated)
     }
@@ -249,7 +271,7 @@ impl EdgeBackend {
         let has_server = seen.server.is_some();
         let (calls_tools, reads_images) =
             (has_server && calls_tools(&seen), seen.projector.is_some());
-        let (peek, settings) = (seen.peek.clone().ok(), &self.cache.settings);
+        let (peek, settings) = (seen.peek.clone().ok(), self.cache.settings());
         let mut forms = peek.as_ref().map(Peek::forms).unwrap_or_default();
         forms.retain(|form| has_server || *form != Form::Decision);
         let bytes = peek.as_ref().map_or(0, |peek| settings.loaded_bytes(&seen, peek));
@@ -338,7 +360,7 @@ fn calls_tools(seen: &FoundModel) -> bool {
     seen.peek.as_ref().is_ok_and(|peek| peek.knows_tools)
 }
 
-/// A request is given up when engines have ended twice before its first token, or four times after it.
+/// A request of which nothing was shown is given up when engines have ended twice before its first token, or four times after it.
 const SUSPICION_MAX: u32 = 4;
 
 /// The longest that an engine may take to end after it was killed or cut off its answer: it gives back
@@ -358,6 +380,7 @@ fn of_the_request(error: &ServerError) -> Option<BackendError> {
             let (status, reason) = (*status, reason.clone());
             Some(BackendError::Rejected { backend: NAME.to_owned(), status, reason })
         }
+        ServerError::CannotContinue(_) => Some(cannot_continue(error)),
         _ => None,
     }
 }
@@ -367,46 +390,51 @@ const MEMORY_BYTES_BLIND: u64 = 2 << 30;
 
 impl Actor for EdgeBackend {
     type Msg = BackendMsg;
-    /// The task that unloads idle models.
-    type State = AbortOnDropHandle<()>;
+    type State = EdgeState;
     const STARTS_AT_ONCE: bool = true;
 
-    async fn start(&self) -> Result<Self::State, Failure> {
-        self.cache.open();
-        Ok(AbortOnDropHandle::new(tokio::spawn(Arc::clone(&self.cache).unload_idle())))
+    async fn start(&self) -> Result<EdgeState, Failure> {
+        Ok(EdgeState(EdgeService {
+            cache: ModelCache::open(Arc::clone(&self.files), self.events.clone()),
+        }))
     }
 
-    fn processes(&self) -> Option<Arc<dyn ChildProcesses>> {
-        Some(self.cache.clone())
+    fn processes(state: &EdgeState) -> Option<Arc<dyn ChildProcesses>> {
+        Some(state.0.cache.clone())
     }
 
     async fn handle(
         &self,
         message: BackendMsg,
         context: MessageContext,
-        _: &mut Self::State,
+        EdgeState(edge): &mut EdgeState,
     ) -> Result<(), Failure> {
         match message {
-            BackendMsg::Models { reply } => {
-                let backend = self.clone();
+            BackendMsg::Models { mut reply } => {
+                let backend = edge.clone();
                 context.spawn(async move {
-                    let listed = backend.cache.list().await.into_iter();
-                    reply.send(Some(listed.map(|(seen, at)| backend.info(seen, at)).collect()));
+                    // A slow disk is no reason to end the engines.
+                    if let Some(listed) = unless_abandoned(&mut reply, backend.cache.list()).await {
+                        reply.send(Some(
+                            listed.into_iter().map(|(seen, at)| backend.info(seen, at)).collect(),
+                        ));
+                    }
                 });
             }
             BackendMsg::KeepAlive { model, keep_alive, mut reply } => {
-                let cache = Arc::clone(&self.cache);
+                let cache = Arc::clone(&edge.cache);
                 context.spawn(async move {
                     let work = async {
                         cache.keep_alive(cache.find(Some(&model)).await?, keep_alive).await
                     };
+                    let work = Arc::clone(&cache).unless_closed(work);
                     if let Some(outcome) = unless_abandoned(&mut reply, work).await {
                         reply.send(outcome);
                     }
                 });
             }
             BackendMsg::Check { request, answer, model, model_digest, mut reply } => {
-                let backend = self.clone();
+                let backend = edge.clone();
                 context.spawn(async move {
                     let work = backend.check(&request, &answer, &model, &model_digest);
                     if let Some(fit) = unless_abandoned(&mut reply, work).await {
@@ -415,8 +443,9 @@ impl Actor for EdgeBackend {
                 });
             }
             BackendMsg::Generate { request, pieces, until, reply } => {
-                let work = self.clone().generate(*request, pieces.clone(), until);
-                let give_up = context.deadline();
+                let work = edge.clone().generate(*request, pieces.clone(), until);
+                let (work, give_up) =
+                    (Arc::clone(&edge.cache).unless_closed(Box::pin(work)), context.deadline());
                 context.spawn(answer(NAME, reply, pieces, give_up, work));
             }
         }

@@ -8,6 +8,7 @@ use bizra_backends::model_server::configured::{Configured, SetupError};
 use bizra_backends::model_server::{ModelServer, ServerKind};
 use bizra_backends::upstream::{Description, forms};
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::continuation::{Prefix, Producer};
 use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::AnswerFormat;
@@ -22,8 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, Failure, MessageContext};
-use crate::actors::backend::{Broken, Partial, answer, begin, wrong_form};
-use crate::messages::addr::Deadline;
+use crate::actors::backend::partial::Partial;
+use crate::actors::backend::{Broken, answer, begin, cannot_continue, wrong_form};
+use crate::messages::addr::{Deadline, unless_abandoned};
 use crate::messages::backend::BackendMsg;
 
 /// A server as the rest of the node knows it.
@@ -47,8 +49,7 @@ pub struct RemoteSettings {
     pub is_shared: bool,
 }
 
-/// What outlives a restart of the actor: what the server was last seen to offer, and the places of
-/// running requests.
+/// The actor for one model server. Each incarnation works on a copy that knows nothing of the server yet.
 #[derive(Clone, Debug)]
 pub struct RemoteBackend {
     server: Arc<ModelServer>,
@@ -61,6 +62,13 @@ pub struct RemoteBackend {
     has_overflowed: Arc<AtomicBool>,
     /// Keeps the names of its models across restarts of the node.
     store: Option<Arc<Store>>,
+}
+
+/// The state of an incarnation.
+#[derive(Debug)]
+pub struct RemoteState {
+    backend: RemoteBackend,
+    _probes: AbortOnDropHandle<()>,
 }
 
 /// The outcome of the last probe.
@@ -137,11 +145,19 @@ impl RemoteBackend {
 
     /// The same backend, which remembers its models in `store`. A server that is down when the node starts must not
     /// look like a node without models, whose prompts go to members.
-    ///
-    /// # Errors
-    /// When the store cannot be read.
-    pub fn remembering_in(self, store: &Arc<Store>) -> Result<Self, StoreError> {
-        let known = store.row::<KnownModels>(RowTable::Servers, self.name())?;
+    #[must_use]
+    pub fn remembering_in(self, store: &Arc<Store>) -> Self {
+        Self { store: Some(Arc::clone(store)), ..self }
+    }
+
+    /// The same backend, which knows only what the store says of the server.
+    async fn fresh(&self) -> Result<Self, StoreError> {
+        let (name, mut known) = (self.name().to_owned(), None);
+        if let Some(store) = &self.store {
+            known = store
+                .run_blocking(move |it| it.row::<KnownModels>(RowTable::Servers, &name))
+                .await?;
+        }
         let names =
             known.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
         let models = names.map(|name| Description {
@@ -149,8 +165,14 @@ impl RemoteBackend {
             forms: forms(&[(Form::Chat, true)]),
             ..Description::default()
         });
-        self.seen.send_modify(|seen| seen.models = models.collect());
-        Ok(Self { store: Some(Arc::clone(store)), ..self })
+        let seen = ProbeResult { models: models.collect(), ..ProbeResult::default() };
+        Ok(Self {
+            places: Arc::new(Semaphore::new(self.parallel())),
+            seen: Arc::new(watch::Sender::new(seen)),
+            doubt: Arc::default(),
+            has_overflowed: Arc::default(),
+            ..self.clone()
+        })
     }
 
     async fn remember(&self, before: &[Description], now: &[Description]) {
@@ -198,11 +220,6 @@ impl RemoteBackend {
 
     /// Looks for the server for ever.
     async fn watch(self) {
-        if self.seen.borrow().sight != ServerSight::Unknown {
-            // What was seen by the incarnation before serves those who wait for this one. They are
-            // answered first: to connect takes longer than all the rest of a restart.
-            tokio::time::sleep(FIRST_PROBE_PAUSE).await;
-        }
         let mut skipped = 0;
         loop {
             // A server that answers is there. Some drop the answer when they are asked for models:
@@ -384,26 +401,36 @@ impl RemoteBackend {
         let model = self.choose(&request, &seen)?;
         self.can_serve(&request, model)?;
         let all = u32::try_from(self.parallel()).unwrap_or(u32::MAX);
-        let is_fragile = request.is_streamed && !request.is_continuable();
+        let is_fragile = request.is_streamed && !request.is_plain_text();
         let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
         let place = self.places.acquire_many(if is_alone { all } else { 1 }).await;
         let mut place = place.map_err(|_| BackendError::Cancelled)?;
         begin(&model.name, &request, pieces.as_ref()).await?;
-        let (mut partial, mut resumed) = (Partial::new(&request, pieces.as_ref(), began), None);
+        let mut partial = Partial::new(&request, pieces.as_ref(), began, 0);
+        let producer = Producer {
+            model: model.name.clone(),
+            model_digest: model.digest.clone(),
+            engine: None,
+        };
+        let can_prefill =
+            |request: &InferenceRequest, prefix: &Prefix| self.server.can_prefill(request, prefix);
         let received = loop {
-            let asked = self.server.answer(&model.name, resumed.as_ref().unwrap_or(&request));
-            match partial.receive(asked, &model.name, deadline).await {
-                Err(Broken::Server { error: ServerError::Preempted, .. }) => {
+            let next = match partial.next_request(producer.clone(), can_prefill) {
+                Ok(next) => next,
+                Err(broken) => break Err(broken),
+            };
+            match partial
+                .receive(self.server.answer(&model.name, &next), &model.name, deadline)
+                .await
+            {
+                Err(Broken::Server(ServerError::Preempted)) if partial.preempt() => {
                     self.has_overflowed.store(true, Ordering::Relaxed);
-                    let next = partial
-                        .resume()
-                        .ok_or_else(|| self.failure(ServerError::Preempted, &seen))?;
                     // The server's cache cannot be measured from here, so the request resumes alone.
                     drop(place);
-                    let all = self.places.acquire_many(all);
-                    (place, resumed) =
-                        (all.await.map_err(|_| BackendError::Cancelled)?, Some(next));
+                    place =
+                        self.places.acquire_many(all).await.map_err(|_| BackendError::Cancelled)?;
                 }
+                Err(Broken::Server(ServerError::CannotContinue(_))) if partial.fall_back() => {}
                 received => break received,
             }
         };
@@ -438,7 +465,7 @@ impl RemoteBackend {
             Broken::Late => {
                 BackendError::Timeout { backend: self.name().to_owned(), stage: WaitStage::Total }
             }
-            Broken::Server { error, .. } => failure(error),
+            Broken::Server(error) => failure(error),
         })?;
         if self.server.kind() == ServerKind::Ollama
             && (!model.is_loaded || request.load.keep_alive.is_some())
@@ -493,6 +520,7 @@ impl RemoteBackend {
                 BackendError::TurnedAway { backend, status, retry_after }
             }
             ServerError::Preempted => BackendError::Busy { backend },
+            ServerError::CannotContinue(_) => cannot_continue(&error),
             ServerError::Silent(_) => {
                 BackendError::Timeout { backend, stage: WaitStage::FirstToken }
             }
@@ -557,9 +585,6 @@ impl RemoteBackend {
 /// is always at work is looked at nevertheless.
 const PROBES_SKIPPED_MAX: u32 = 10;
 
-/// Before a fresh incarnation looks for a server that was looked for before.
-const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(5);
-
 /// A server that drops connections is looked at once a second, not in a loop.
 const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -572,35 +597,38 @@ fn unknown(asked: &str, seen: &ProbeResult) -> BackendError {
 
 impl Actor for RemoteBackend {
     type Msg = BackendMsg;
-    /// Ends with the incarnation.
-    type State = AbortOnDropHandle<()>;
-    const STARTS_AT_ONCE: bool = true;
+    type State = RemoteState;
 
-    async fn start(&self) -> Result<Self::State, Failure> {
-        Ok(AbortOnDropHandle::new(tokio::spawn(self.clone().watch())))
+    async fn start(&self) -> Result<RemoteState, Failure> {
+        let backend = self.fresh().await?;
+        let probes = AbortOnDropHandle::new(tokio::spawn(backend.clone().watch()));
+        Ok(RemoteState { backend, _probes: probes })
     }
 
     async fn handle(
         &self,
         message: BackendMsg,
         context: MessageContext,
-        _: &mut Self::State,
+        state: &mut RemoteState,
     ) -> Result<(), Failure> {
+        let backend = state.backend.clone();
         match message {
-            BackendMsg::Models { reply } => {
-                let backend = self.clone();
-                context.spawn(async move { reply.send(backend.infos(&backend.seen().await)) });
-            }
-            BackendMsg::KeepAlive { model, keep_alive, reply } => {
-                let backend = self.clone();
-                context
-                    .spawn(async move { reply.send(backend.keep_alive(&model, keep_alive).await) });
-            }
+            BackendMsg::Models { mut reply } => context.spawn(async move {
+                if let Some(seen) = unless_abandoned(&mut reply, backend.seen()).await {
+                    reply.send(backend.infos(&seen));
+                }
+            }),
+            BackendMsg::KeepAlive { model, keep_alive, mut reply } => context.spawn(async move {
+                if let Some(outcome) =
+                    unless_abandoned(&mut reply, backend.keep_alive(&model, keep_alive)).await
+                {
+                    reply.send(outcome);
+                }
+            }),
             // What a server has cannot be read.
             BackendMsg::Check { reply, .. } => reply.send(Ok(None)),
             BackendMsg::Generate { request, pieces, until, reply } => {
-                let (name, backend) = (self.name().to_owned(), self.clone());
-                let give_up = context.deadline();
+                let (name, give_up) = (self.name().to_owned(), context.deadline());
                 context.spawn(async move {
                     let work = Box::pin(backend.generate(*request, pieces.clone(), until));
                     answer(&name, reply, pieces, give_up, work).await;

@@ -80,11 +80,13 @@ pub(super) struct Driver {
 
 impl Driver {
     /// Returns only when the disk fails.
-    pub(super) async fn run(actor: ConsensusActor) -> Result<(), Failure> {
+    pub(super) async fn run(
+        actor: ConsensusActor,
+        mut orders: mpsc::Receiver<ChainOrder>,
+    ) -> Result<(), Failure> {
         let setup = actor.chain.clone();
         let writer_lock = Arc::new(Arc::clone(&setup.writer_lock).lock_owned().await);
-        let (mut orders, mut views) =
-            (setup.order_receiver.lock().await, setup.membership.subscribe());
+        let mut views = setup.membership.subscribe();
         if views.borrow().is_some() {
             // What an earlier incarnation handed to the store is read too.
             actor.store.flush().await?;

@@ -11,6 +11,7 @@ use bizra_os::clock;
 use bizra_p2p::link::ProvenAnswer;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
+use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
@@ -31,9 +32,7 @@ const TRIES_MAX: usize = 3;
 
 impl Federation {
     /// Checks one answer after another, for ever.
-    pub(super) async fn check_answers(self: Arc<Self>) {
-        // An earlier incarnation's task gives it up when it is dropped.
-        let mut answers = self.actor.answers.lock().await;
+    pub(super) async fn check_answers(self: Arc<Self>, mut answers: mpsc::Receiver<ProvenAnswer>) {
         let (began, percent) = (Instant::now(), self.actor.config.check_percent);
         let mut budget = CheckBudget::new(percent);
         while let Some(answer) = answers.recv().await {

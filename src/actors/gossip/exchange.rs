@@ -17,6 +17,7 @@ use bizra_p2p::link::{BadAnswer, PeerLink};
 use bizra_p2p::{FrameStream, P2pError, P2pNetwork, detour};
 use bizra_proof::identity::PublicKey;
 use futures_util::FutureExt as _;
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, warn};
@@ -53,10 +54,7 @@ const STREAMS_MAX: usize = 256;
 
 impl Federation {
     /// Speaks with others for ever; returns when the network ends by itself.
-    pub(super) async fn run(self: Arc<Self>) {
-        let reports = Arc::clone(&self.actor.reports);
-        // An earlier incarnation's task gives it up when it is dropped.
-        let mut reports = reports.lock().await;
+    pub(super) async fn run(self: Arc<Self>, mut reports: mpsc::Receiver<BadAnswer>) {
         let mut opened = self.network.subscribe();
         loop {
             let Some(network) = opened.borrow_and_update().clone() else {
@@ -74,33 +72,28 @@ impl Federation {
             let mut rounds = tokio::time::interval(ROUND);
             rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
+                let arrived = async {
+                    tokio::select! {
+                        stream = questions.next() => (MEMBERSHIP, stream),
+                        stream = prompts.next() => (WORK, stream),
+                        stream = copies.next() => (COPY, stream),
+                    }
+                };
                 tokio::select! {
                     _ = opened.changed() => break,
-                    question = questions.next() => {
-                        let Some((peer_id, frames)) = question else { return };
-                        if let Some(visit) = self.admit_stream(&mut visitors, &peer_id, true)
+                    (protocol, stream) = arrived => {
+                        let Some((peer_id, frames)) = stream else { return };
+                        let is_question = protocol == MEMBERSHIP;
+                        if let Some(visit) = self.admit_stream(&mut visitors, &peer_id, is_question)
                             && tasks.len() < STREAMS_MAX
                         {
-                            let answer = Arc::clone(&self).answer(peer_id, frames);
-                            tasks.spawn(answer.map(|()| drop(visit)));
-                        }
-                    }
-                    prompt = prompts.next() => {
-                        let Some((peer_id, frames)) = prompt else { return };
-                        if let Some(visit) = self.admit_stream(&mut visitors, &peer_id, false)
-                            && tasks.len() < STREAMS_MAX
-                        {
-                            let work = Arc::clone(&self).work(peer_id, frames);
-                            tasks.spawn(work.map(|()| drop(visit)));
-                        }
-                    }
-                    copy = copies.next() => {
-                        let Some((peer_id, frames)) = copy else { return };
-                        if let Some(visit) = self.admit_stream(&mut visitors, &peer_id, false)
-                            && tasks.len() < STREAMS_MAX
-                        {
-                            let copy = Arc::clone(&self).copy(peer_id, frames);
-                            tasks.spawn(copy.map(|()| drop(visit)));
+                            let this = Arc::clone(&self);
+                            let served = match protocol {
+                                MEMBERSHIP => this.answer(peer_id, frames).boxed(),
+                                WORK => this.work(peer_id, frames).boxed(),
+                                _ => this.copy(peer_id, frames).boxed(),
+                            };
+                            tasks.spawn(served.map(|()| drop(visit)));
                         }
                     }
                     Some(bad) = reports.recv() => {

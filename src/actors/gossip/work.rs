@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bizra_domain::gossip::roster::transport_key;
-use bizra_domain::gossip::wire::{WorkFailure, WorkPiece, WorkRequest};
+use bizra_domain::gossip::wire::{WORK_HEARTBEAT, WorkFailure, WorkPiece, WorkRequest};
 use bizra_domain::inference::{AnswerPiece, InferenceRequest, PROGRESS_INTERVAL};
 use bizra_domain::rate::ClientAddr;
 use bizra_p2p::FrameStream;
@@ -15,6 +15,7 @@ use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::id::NodeId;
 use serde::de::IgnoredAny;
 use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval_at};
 use tracing::debug;
 
 use crate::actors::gossip::NAME;
@@ -91,17 +92,22 @@ impl Federation {
         );
         tokio::pin!(generated);
         let mut sent = Instant::now();
+        let mut heartbeats = interval_at((sent + WORK_HEARTBEAT).into(), WORK_HEARTBEAT);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let answer = loop {
             tokio::select! {
                 biased;
-                Some(progress) = pieces.recv() => hand_on(progress, frames, &mut sent).await?,
+                Some(progress) = pieces.recv() => hand_on(progress, asked.can_continue, frames, &mut sent).await?,
                 answer = &mut generated => break answer,
+                _ = heartbeats.tick(), if asked.can_continue => {
+                    frames.send(&WorkPiece::Heartbeat).await.map_err(|_| left())?;
+                }
                 // Nothing more is said by who still wants the answer.
                 _ = frames.receive::<IgnoredAny>() => return Err(left()),
             }
         };
         while let Ok(progress) = pieces.try_recv() {
-            hand_on(progress, frames, &mut sent).await?;
+            hand_on(progress, asked.can_continue, frames, &mut sent).await?;
         }
         let failed = |reason: String| WorkFailure::Failed { reason };
         let answer = answer.map_err(|error| failed(error.to_string()))??;
@@ -113,19 +119,22 @@ impl Federation {
     }
 }
 
-/// Sends text to the other node. Other progress is sent as an empty text, unless something was `sent` just now.
+/// Sends the pieces that the other node reads. Other progress is sent as an empty text, unless something was `sent` just now.
 async fn hand_on(
     progress: Progress,
+    can_continue: bool,
     frames: &mut FrameStream,
     sent: &mut Instant,
 ) -> Result<(), WorkFailure> {
-    let text = match progress {
-        Progress::Piece(AnswerPiece::Text(text)) => text,
-        Progress::Piece(_) if sent.elapsed() >= PROGRESS_INTERVAL => String::new(),
+    let piece = match progress {
+        Progress::Piece(AnswerPiece::Text(text)) => WorkPiece::Text(text),
+        Progress::Piece(AnswerPiece::Thought(text)) if can_continue => WorkPiece::Thought(text),
+        Progress::Piece(AnswerPiece::Producer(it)) if can_continue => WorkPiece::Producer(it),
+        Progress::Piece(_) if sent.elapsed() >= PROGRESS_INTERVAL => WorkPiece::Text(String::new()),
         Progress::Piece(_) | Progress::Queued(_) => return Ok(()),
     };
     *sent = Instant::now();
-    frames.send(&WorkPiece::Text(text)).await.map_err(|_| left())
+    frames.send(&piece).await.map_err(|_| left())
 }
 
 fn left() -> WorkFailure {

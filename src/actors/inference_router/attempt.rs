@@ -1,27 +1,33 @@
 //! Tries backends in order until one answers: each of a tier once, then some again, then the next
-//! tier. Whether and when is decided in `bizra_domain::inference`.
+//! tier. A stream that is interrupted is continued. Whether and when is decided in `bizra_domain::inference`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::inference::continuation::{STALLS_MAX, Transcript};
+use bizra_domain::inference::conversation::Form;
 use bizra_domain::inference::route::RouteStep;
 use bizra_domain::inference::task::Task;
+use bizra_domain::inference::tools::AnswerFormat;
 use bizra_domain::inference::{
     AnswerPiece, Attempt, BackendError, Blame, Generated, InferenceError, InferenceRequest, Tier,
     WaitStage, estimate,
 };
 use bizra_domain::ledger::Usage;
 use bizra_os::clock;
+use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tracing::{Instrument, debug};
+use tracing::{Instrument, Span, debug, info};
 
 use crate::actors::inference_router::listing::ModelLists;
-use crate::actors::inference_router::pool::{BackendPool, CallPermit, NotAdmitted};
-use crate::actors::inference_router::{BackendAddr, InferenceRouterActor, NAME};
-use crate::messages::accounts::{Bill, TokenHold};
+use crate::actors::inference_router::peer::MemberWaits;
+use crate::actors::inference_router::pool::{BackendPool, BreakerUse, CallPermit, NotAdmitted};
+use crate::actors::inference_router::{BackendAddr, NAME, Router};
+use crate::messages::accounts::TokenHold;
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::inference_router::Progress;
+use crate::metrics::InferenceMeter;
 use crate::trace;
 
 /// What a caller is told to wait when nobody has room and nobody knows for how long.
@@ -33,37 +39,59 @@ const PIECES_MAX: usize = 32;
 /// Limit for the canary request that decides whether a breaker opens.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Attempts at one request.
+/// First and longest pause between two searches for a backend that continues an answer.
+const CONTINUE_PAUSE_MIN: Duration = Duration::from_millis(50);
+const CONTINUE_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Record of the attempts at one request. It outlives an incarnation of the router.
+#[derive(Debug, Default)]
+pub(super) struct AttemptLog {
+    pub(super) done: Vec<Attempt>,
+    /// Time spent in queues.
+    pub(super) queued: Duration,
+    pub(super) transcript: Transcript,
+    /// The backend that was asked last or, once text was shown, that continued it last, by its index and as the ledger names it.
+    pub(super) last: (usize, String),
+    /// Start of the call that gave the first piece, and the time to that piece.
+    first_piece: Option<(Instant, Duration)>,
+    /// Estimated tokens of the pieces.
+    output_tokens: usize,
+}
+
+impl AttemptLog {
+    /// Whether the caller has seen text. Then no backend may begin anew.
+    pub(super) fn has_shown(&self) -> bool {
+        !self.transcript.sent().is_empty()
+    }
+}
+
+/// Attempts at one request, by one incarnation of the router.
 #[derive(Debug)]
 pub(super) struct Attempts<'r> {
     pool: &'r BackendPool,
     listing: &'r ModelLists,
     request: &'r InferenceRequest,
     hold: &'r Arc<TokenHold>,
-    /// Who was asked last, as the ledger names it.
-    machine: String,
+    meter: &'r InferenceMeter,
+    log: &'r mut AttemptLog,
     progress: Option<mpsc::Sender<Progress>>,
     /// When generating ends.
     until: Deadline,
     /// When nobody waits any more.
     deadline: Deadline,
-    done: Vec<Attempt>,
     /// What each failed attempt said and in which tier, for the one who has to mend it.
     said: Vec<(Tier, String)>,
     /// Backends that were asked and may be asked again, with what they said.
     passing: Vec<(usize, BackendError)>,
-    /// Time spent in queues.
-    queued: Duration,
     /// The shortest time that anybody who is busy asks to wait.
     wait: Option<Duration>,
     /// The shortest time until an open breaker admits a request.
     open_for: Option<Duration>,
     /// Whether a model cannot be loaded.
     has_unusable: bool,
-    /// Who answered.
-    answered: Option<usize>,
-    /// Whether the caller has seen text. Then no other backend may begin anew.
-    has_shown: bool,
+    /// The failure that ended a stream after its first piece.
+    interruption: Option<BackendError>,
+    member_waits: MemberWaits,
     /// The pool was asked for and nobody serves it.
     has_missed_pool: bool,
     /// The prompt was too long for a model; another may have room for it.
@@ -76,9 +104,10 @@ pub(super) struct Attempts<'r> {
 
 impl<'r> Attempts<'r> {
     pub(super) fn new(
-        router: &'r InferenceRouterActor,
+        router: &'r Router,
         request: &'r InferenceRequest,
         hold: &'r Arc<TokenHold>,
+        log: &'r mut AttemptLog,
         progress: Option<mpsc::Sender<Progress>>,
         until: Deadline,
         deadline: Deadline,
@@ -88,19 +117,21 @@ impl<'r> Attempts<'r> {
             listing: &router.listing,
             request,
             hold,
-            machine: String::new(),
+            meter: &router.meter,
+            log,
             progress,
             until,
             deadline,
-            done: Vec::new(),
             said: Vec::new(),
             passing: Vec::new(),
-            queued: Duration::ZERO,
             wait: None,
             open_for: None,
             has_unusable: false,
-            answered: None,
-            has_shown: false,
+            interruption: None,
+            member_waits: MemberWaits {
+                progress: router.pool.rules().member_silence,
+                has_standby: false,
+            },
             has_missed_pool: false,
             too_long: None,
             broken_off: None,
@@ -108,32 +139,112 @@ impl<'r> Attempts<'r> {
         }
     }
 
-    /// Who answered.
-    pub(super) fn answered(&self) -> Option<usize> {
-        self.answered
-    }
-
-    /// What the answer costs.
-    pub(super) fn bill(&self, generated: &Generated) -> Bill {
-        let usage = Usage::of_request(
-            generated.prompt_tokens,
-            generated.cached_tokens.unwrap_or(0),
-            generated.completion_tokens,
-            generated.duration,
-        );
-        self.hold.bill(&self.machine, &generated.model, usage)
-    }
-
-    /// Every attempt made, and the time spent in queues.
-    pub(super) fn into_done(self) -> (Vec<Attempt>, Duration) {
-        (self.done, self.queued)
-    }
-
     /// Goes through `steps` until a backend answers or a failure is one that others would share.
     pub(super) async fn run(
         &mut self,
         steps: &[RouteStep],
     ) -> Result<(Tier, Generated), InferenceError> {
+        let has_grammar = matches!(self.request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
+        self.member_waits.has_standby = self.progress.is_some()
+            && (self.request.is_plain_text() || self.request.form == Form::Chat && !has_grammar)
+            && !self.pool.rules().continue_wait.is_zero()
+            && backends_of(steps).count() > 1;
+        if !self.log.has_shown() {
+            let outcome = self.begin(steps).await;
+            if self.interruption.is_none() {
+                return outcome;
+            }
+        }
+        let outcome = Box::pin(self.resume(steps)).await;
+        if outcome.as_ref().is_err_and(|error| *error != InferenceError::Cancelled) {
+            self.meter.interrupted("lost");
+        }
+        outcome
+    }
+
+    fn may_continue(&self) -> bool {
+        !self.pool.rules().continue_wait.is_zero() && self.log.transcript.may_continue()
+    }
+
+    /// Has a backend of the same plan continue the stream, so that the prompt goes nowhere it could not have gone.
+    async fn resume(&mut self, steps: &[RouteStep]) -> Result<(Tier, Generated), InferenceError> {
+        let restarted = || BackendError::Unavailable(format!("{NAME} was restarted"));
+        'interrupted: loop {
+            let cause = self.interruption.take();
+            let (is_backend_at_fault, cause) = (cause.is_some(), cause.unwrap_or_else(restarted));
+            let may_take_over =
+                |index: &usize| self.log.transcript.may_take_over(self.pool.name(*index));
+            let mut candidates: Vec<usize> = backends_of(steps).filter(may_take_over).collect();
+            // A backend that works has the prompt in its cache; one that failed may take long to say so again.
+            candidates.sort_by_key(|index| (*index == self.log.last.0) == is_backend_at_fault);
+            let give_up = self.until.at_most(self.pool.rules().continue_wait);
+            let (sent, mut pause, mut recorded) =
+                (self.log.transcript.sent().tokens, CONTINUE_PAUSE_MIN, usize::MAX);
+            self.unable.clear();
+            while cause.is_interruption()
+                && self.may_continue()
+                && !candidates.is_empty()
+                && !give_up.is_over()
+            {
+                // The envelope lists the first search and the last.
+                self.log.done.truncate(recorded);
+                for index in candidates.clone() {
+                    if let Some(answer) = self.attempt(index).await? {
+                        return Ok(answer);
+                    }
+                    if self.log.transcript.sent().tokens > sent {
+                        continue 'interrupted;
+                    }
+                    let refusal = self.interruption.take().filter(|it| !it.is_interruption());
+                    if let Some(refusal) = refusal {
+                        candidates.retain(|it| *it != index);
+                        if let BackendError::Unable { field, reason } = refusal {
+                            self.unable
+                                .push((field, format!("{}: {reason}", self.pool.name(index))));
+                        }
+                    }
+                }
+                recorded = recorded.min(self.log.done.len());
+                self.pause(pause).await?;
+                pause = (pause * 2).min(CONTINUE_PAUSE_MAX);
+            }
+            return Err(self.not_continued(cause));
+        }
+    }
+
+    /// The error of a stream that `cause` ended for good.
+    fn not_continued(&self, cause: BackendError) -> InferenceError {
+        let wait = self.pool.rules().continue_wait;
+        let reasons: Vec<&str> = self.unable.iter().map(|(_, reason)| &**reason).collect();
+        let reason = if !reasons.is_empty() {
+            reasons.join("; ")
+        } else if wait.is_zero() {
+            "inference.retry.continue_seconds is 0".to_owned()
+        } else if self.log.transcript.parts().is_empty() {
+            "its backend did not identify the model".to_owned()
+        } else if self.may_continue() {
+            format!("no backend with its model took over within {} s", wait.as_secs())
+        } else {
+            "it was interrupted too often".to_owned()
+        };
+        match cause {
+            BackendError::Cancelled => InferenceError::Cancelled,
+            BackendError::Timeout { .. } => InferenceError::Timeout,
+            BackendError::PeerFailed(cause) => InferenceError::PeerFailed(cause),
+            BackendError::PeerLeft(cause) => {
+                InferenceError::PeerFailed(format!("{cause}; {reason}"))
+            }
+            BackendError::Unable { reason, .. } => {
+                InferenceError::Interrupted { cause: reason.clone(), reason }
+            }
+            cause if cause.is_interruption() => {
+                InferenceError::Interrupted { reason, cause: cause.to_string() }
+            }
+            cause => InferenceError::Failed(format!("the answer broke off: {cause}")),
+        }
+    }
+
+    async fn begin(&mut self, steps: &[RouteStep]) -> Result<(Tier, Generated), InferenceError> {
         let pool = self.pool;
         let tier = |step: &RouteStep| match step {
             RouteStep::Try(index) => pool.backends()[*index].tier,
@@ -200,8 +311,9 @@ impl<'r> Attempts<'r> {
         if self.until.is_over() {
             return Err(InferenceError::Timeout);
         }
-        let began = Instant::now();
+        let (began, was_shown) = (Instant::now(), self.log.has_shown());
         let model = self.request.model.as_deref();
+        let breaker = if was_shown { BreakerUse::Bypass } else { BreakerUse::Of(model) };
         let (pool, progress) = (self.pool, self.progress.clone());
         let on_wait = |ahead| {
             if let Some(progress) = &progress {
@@ -212,7 +324,7 @@ impl<'r> Attempts<'r> {
         let admitted = tokio::select! {
             biased;
             () = gone(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            admitted = pool.admit(index, self.hold, model, self.until, on_wait) => admitted,
+            admitted = pool.admit(index, self.hold, breaker, self.until, on_wait) => admitted,
         };
         let slot = match admitted {
             Ok(slot) => slot,
@@ -221,26 +333,29 @@ impl<'r> Attempts<'r> {
                 return Ok(None);
             }
         };
-        self.queued += slot.waited();
+        self.log.queued += slot.waited();
         let outcome = tokio::select! {
             biased;
             () = gone(progress.as_ref()) => return Err(InferenceError::Cancelled),
             outcome = self.call(index, slot) => outcome,
         };
         match outcome {
-            Ok(generated) => {
-                self.answered = Some(index);
-                Ok(Some((pool.backends()[index].tier, generated)))
+            Ok(generated) => Ok(Some((pool.backends()[index].tier, generated))),
+            Err(error) if self.log.has_shown() => {
+                // The first search ends here, since it would have the next backend begin anew.
+                let outcome =
+                    if was_shown { Ok(None) } else { Err(self.not_continued(error.clone())) };
+                self.interruption = Some(error);
+                outcome
             }
             Err(error) => self.failed(index, error).map(|()| None),
         }
     }
 
-    /// Asks a backend and shows its text to the caller as it comes. Without a listener it is asked
-    /// again when its actor dies. Dropping the future cancels the work.
+    /// Asks a backend, and again under the same permit while its actor or engine restarts, so that a stream does not
+    /// queue twice. Dropping the future cancels the work.
     async fn call(&mut self, index: usize, slot: CallPermit) -> Result<Generated, BackendError> {
-        let began = Instant::now();
-        let (pool, request, until) = (self.pool, self.request, self.until);
+        let (pool, request) = (self.pool, self.request);
         let backend = &pool.backends()[index];
         // While the request waited, the place of a member that left may have gone to another.
         if matches!(&backend.addr, BackendAddr::Peer(place) if place.link().is_some())
@@ -252,22 +367,66 @@ impl<'r> Attempts<'r> {
         {
             return Err(BackendError::Unavailable("the member has left".to_owned()));
         }
+        let mut stalls = 0;
+        let outcome = loop {
+            let (began, sent) = (Instant::now(), self.log.transcript.sent().tokens);
+            let span = trace::attempt(backend.addr.name(), request);
+            let answer = self.ask(index, &span).await;
+            let is_restarting = match &answer {
+                Err(CallError::Down { .. }) => self.progress.is_some(),
+                Ok(Err(BackendError::Unavailable(_))) => {
+                    backend.tier == Tier::Edge && self.log.has_shown()
+                }
+                _ => false,
+            };
+            let outcome = answer.unwrap_or_else(|error| Err(unanswered(error)));
+            let word = outcome.as_ref().map_or_else(BackendError::word, |_| "ok");
+            self.record(index, word, began.elapsed());
+            trace::attempted(&span, word, outcome.as_ref().ok());
+            stalls = if self.log.transcript.sent().tokens > sent { 0 } else { stalls + 1 };
+            if !is_restarting
+                || stalls >= STALLS_MAX
+                || self.log.has_shown() && !self.may_continue()
+            {
+                break outcome;
+            }
+            pool.tried(index, word);
+        };
+        let blame = match &outcome {
+            Ok(_) => Blame::Works,
+            // A member whose proof does not hold is at fault whatever it was asked.
+            Err(BackendError::PeerFailed(_) | BackendError::PeerLeft(_)) => Blame::Fails,
+            Err(error) if error.blame() == Blame::Fails && slot.would_open() => {
+                Box::pin(self.canary(index)).await
+            }
+            Err(error) => error.blame(),
+        };
+        slot.end(outcome.as_ref(), blame);
+        outcome
+    }
+
+    /// Asks a backend for the answer or for the rest of it, and shows its text to the caller as it comes.
+    async fn ask(
+        &mut self,
+        index: usize,
+        span: &Span,
+    ) -> Result<Result<Generated, BackendError>, CallError> {
+        let Self { pool, request, hold, meter, ref progress, ref mut log, .. } = *self;
+        let (began, backend, is_continued) =
+            (Instant::now(), &pool.backends()[index], log.has_shown());
         let (sender, mut pieces) = mpsc::channel(PIECES_MAX);
-        let sender = self.progress.is_some().then_some(sender);
+        let (sender, next) =
+            (progress.is_some().then_some(sender), Box::new(log.transcript.continuation(request)));
         // Owns the sender, so that the pieces end with the call.
-        let span = trace::attempt(backend.addr.name(), request);
-        let answer = backend
-            .addr
-            .generate(
-                self.deadline,
-                Box::new(request.clone()),
-                sender,
-                until,
-                pool.rules().member_silence,
-            )
-            .instrument(span.clone());
-        self.machine = backend.addr.machine();
-        let (mut model, mut output) = (request.model.clone().unwrap_or_default(), 0);
+        let answer =
+            backend.addr.generate(self.deadline, next, sender, self.until, self.member_waits);
+        let machine = backend.addr.machine();
+        if !is_continued {
+            // Without the empty part of a backend that failed before its first token.
+            (log.transcript, log.last) = (Transcript::default(), (index, machine.clone()));
+        }
+        let prefix_tokens = estimate::prefix_tokens(request);
+        let mut model = request.model.clone().unwrap_or_default();
         let mut input = match Task::of(request) {
             Some(task) => estimate::task_tokens(
                 &task,
@@ -276,48 +435,69 @@ impl<'r> Attempts<'r> {
             None => estimate::prompt_tokens(request),
         };
         // Or whoever hangs up before the last token would never pay.
-        let owe = |model: &str, input, output| {
-            self.hold
-                .bill(&self.machine, model, Usage::of_request(input, 0, output, began.elapsed()))
-                .owe()
+        let owe = |log: &AttemptLog, model: &str, input: usize| {
+            let usage =
+                Usage::of_request(input + prefix_tokens, 0, log.output_tokens, began.elapsed());
+            hold.bill(&log.last.1, model, usage).owe();
         };
-        owe(&model, input, output);
+        if !is_continued {
+            owe(log, &model, input);
+        }
         let show = async {
-            while let Some(piece) = pieces.recv().await {
+            // That nobody listens any more is noticed by the caller of this.
+            while let Some(piece) = pieces.recv().await
+                && let Some(progress) = progress
+                && let Ok(room) = progress.reserve().await
+            {
+                // No await from here on: an abort must not come between recording a piece and sending it.
                 match &piece {
                     AnswerPiece::Begun { model: name, prompt_tokens } => {
                         (model, input) = (name.clone(), *prompt_tokens)
                     }
+                    AnswerPiece::Producer(producer) => {
+                        let name = backend.addr.name();
+                        if !log.transcript.accepts(name, producer) {
+                            let reason = "it is not known to have the same model".to_owned();
+                            return Err(BackendError::Unable { field: "prefix", reason });
+                        }
+                        log.last = (index, machine.clone());
+                        if log.transcript.begin(backend.part(producer.clone())) {
+                            info!(
+                                actor = NAME,
+                                backend = name,
+                                "an interrupted answer is continued"
+                            );
+                            meter.interrupted("continued");
+                        }
+                    }
                     AnswerPiece::Text(text) | AnswerPiece::Thought(text) => {
-                        self.has_shown = true;
-                        self.hold.sent();
-                        output =
-                            (output + estimate::answer_tokens(text, 1)).min(request.max_tokens);
+                        hold.sent();
+                        log.first_piece.get_or_insert_with(|| (began, began.elapsed()));
+                        log.output_tokens = (log.output_tokens + estimate::answer_tokens(text, 1))
+                            .min(request.max_tokens);
                     }
                 }
-                owe(&model, input, output);
-                if let Some(progress) = &self.progress {
-                    // That nobody listens any more is noticed by the caller of this.
-                    let _ = progress.send(Progress::Piece(piece)).await;
+                log.transcript.push(&piece);
+                owe(log, &model, input);
+                // A member passes it on to the node that asks.
+                if request.is_from_peer || !matches!(piece, AnswerPiece::Producer(_)) {
+                    room.send(Progress::Piece(piece));
                 }
             }
+            Ok(())
         };
-        let (answer, ()) = tokio::join!(answer, show);
-        let outcome = answer.unwrap_or_else(|error| Err(unanswered(error)));
-        let word = outcome.as_ref().map_or_else(BackendError::word, |_| "ok");
-        self.record(index, word, began.elapsed());
-        trace::attempted(&span, word, outcome.as_ref().ok());
-        let blame = match &outcome {
-            Ok(_) => Blame::Works,
-            // A member whose proof does not hold is at fault whatever it was asked.
-            Err(BackendError::PeerFailed(_)) => Blame::Fails,
-            Err(error) if error.blame() == Blame::Fails && slot.would_open() => {
-                Box::pin(self.canary(index)).await
-            }
-            Err(error) => error.blame(),
+        let mut answer = match tokio::try_join!(answer.instrument(span.clone()).map(Ok), show) {
+            Ok((answer, ())) => answer?,
+            Err(error) => Err(error),
         };
-        slot.end(outcome.as_ref(), blame);
-        outcome
+        if let (true, Ok(generated), Some((first, to_first))) =
+            (is_continued, &mut answer, log.first_piece)
+        {
+            let sent = log.transcript.sent();
+            (generated.text, generated.thoughts) = (sent.text.clone(), sent.thoughts.clone());
+            (generated.time_to_first_token, generated.duration) = (to_first, first.elapsed());
+        }
+        Ok(answer)
     }
 
     /// The health of a backend, by a request of the node's own. No status tells a broken server from a prompt that
@@ -329,9 +509,7 @@ impl<'r> Attempts<'r> {
         };
         // Not the caller's deadline, which the caller could make too short for any answer.
         let (addr, until) = (&self.pool.backends()[index].addr, Deadline::after(CANARY_TIMEOUT));
-        let answer = addr
-            .generate(until, Box::new(request), None, until, self.pool.rules().member_silence)
-            .await;
+        let answer = addr.generate(until, Box::new(request), None, until, self.member_waits).await;
         match answer.unwrap_or_else(|error| Err(unanswered(error))) {
             Ok(_) => Blame::Works,
             Err(BackendError::Timeout { .. } | BackendError::Unavailable(_)) => Blame::Fails,
@@ -344,7 +522,7 @@ impl<'r> Attempts<'r> {
         self.has_missed_pool |= tier == Tier::Pool;
         self.said.push((tier, format!("{tier}: no backend of this node serves this tier")));
         let (backend, elapsed) = ("none".to_owned(), Duration::ZERO);
-        self.done.push(Attempt { tier, backend, outcome: "unavailable", elapsed });
+        self.log.done.push(Attempt { tier, backend, outcome: "unavailable", elapsed });
     }
 
     /// A backend that was not asked.
@@ -365,7 +543,7 @@ impl<'r> Attempts<'r> {
             self.open_for = Some(self.open_for.map_or(wait, |known| known.min(wait)));
         }
         if refusal == NotAdmitted::Late {
-            self.queued += elapsed;
+            self.log.queued += elapsed;
         }
         self.pool.tried(index, word);
         self.record(index, word, elapsed);
@@ -376,7 +554,7 @@ impl<'r> Attempts<'r> {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         debug!(actor = NAME, backend, outcome, elapsed_ms, "backend tried");
         let tier = self.pool.backends()[index].tier;
-        self.done.push(Attempt { tier, backend, outcome, elapsed });
+        self.log.done.push(Attempt { tier, backend, outcome, elapsed });
     }
 
     fn is_busy_for(&mut self, wait: Duration) {
@@ -387,14 +565,6 @@ impl<'r> Attempts<'r> {
     fn failed(&mut self, index: usize, error: BackendError) -> Result<(), InferenceError> {
         let said = format!("{}: {error}", self.pool.name(index));
         self.said.push((self.pool.backends()[index].tier, said));
-        if self.has_shown {
-            return Err(match error {
-                BackendError::Cancelled => InferenceError::Cancelled,
-                BackendError::Timeout { .. } => InferenceError::Timeout,
-                BackendError::PeerFailed(reason) => InferenceError::PeerFailed(reason),
-                error => InferenceError::Failed(format!("the answer broke off: {error}")),
-            });
-        }
         if error.is_passing() {
             self.passing.push((index, error.clone()));
         }
@@ -425,7 +595,7 @@ impl<'r> Attempts<'r> {
                 self.too_long.get_or_insert(error);
                 Ok(())
             }
-            BackendError::PeerFailed(reason) => {
+            BackendError::PeerLeft(reason) | BackendError::PeerFailed(reason) => {
                 self.broken_off.get_or_insert(InferenceError::PeerFailed(reason));
                 Ok(())
             }
@@ -453,7 +623,7 @@ impl<'r> Attempts<'r> {
         if let Some(error) = &self.too_long {
             return error.clone();
         }
-        let outcomes = || self.done.iter().map(|attempt| attempt.outcome);
+        let outcomes = || self.log.done.iter().map(|attempt| attempt.outcome);
         if self.until.is_over() || outcomes().next_back() == Some("timeout") {
             return InferenceError::Timeout;
         }
@@ -485,6 +655,14 @@ impl<'r> Attempts<'r> {
         }
         InferenceError::Unavailable(said.join("; "))
     }
+}
+
+/// Indices of the backends that `steps` try.
+fn backends_of(steps: &[RouteStep]) -> impl Iterator<Item = usize> {
+    steps.iter().filter_map(|step| match step {
+        RouteStep::Try(index) => Some(*index),
+        RouteStep::Absent(_) => None,
+    })
 }
 
 /// A backend's actor gave no answer: the next attempt may get one.

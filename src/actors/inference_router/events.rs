@@ -81,6 +81,6 @@ pub(super) fn word(error: &InferenceError) -> &'static str {
         InferenceError::Timeout => "timeout",
         InferenceError::Cancelled => "cancelled",
         InferenceError::PeerFailed(_) => "peer_failed",
-        InferenceError::Failed(_) => "failed",
+        InferenceError::Interrupted { .. } | InferenceError::Failed(_) => "failed",
     }
 }

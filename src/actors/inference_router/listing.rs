@@ -23,7 +23,7 @@ const AGE_MAX: Duration = Duration::from_secs(1);
 /// still answer.
 const DEFAULT_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// The lists of all backends; all incarnations of a router share them. Cheap to clone.
+/// The lists of all backends. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct ModelLists {
     backends: Arc<[Backend]>,

@@ -1,7 +1,7 @@
 //! Asks the decision model of the meaning gate. The rules are in `bizra_gates::gate::meaning`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::InferenceError;
@@ -13,9 +13,10 @@ use bizra_gates::gate::Receipt;
 use bizra_gates::gate::meaning::{MeaningReading, MeaningTerms, probability, requests};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 
-use crate::actors::inference_router::attempt::Attempts;
+use crate::actors::inference_router::attempt::{AttemptLog, Attempts};
 use crate::actors::inference_router::events::word;
-use crate::actors::inference_router::{InferenceRouterActor, STEP_WAIT};
+use crate::actors::inference_router::{Router, STEP_WAIT};
+use crate::gate_runner::count_last;
 use crate::messages::accounts::TokenHold;
 use crate::messages::addr::Deadline;
 
@@ -26,9 +27,9 @@ const WINDOW_WAIT: Duration = Duration::from_secs(120);
 const WINDOWS_MAX: usize = 4096;
 
 /// What was found in recent windows, by the digest of model and request: each turn of a conversation brings all before it.
-pub(super) type MeaningCache = Arc<Mutex<HashMap<Digest, MeaningReading>>>;
+pub(super) type MeaningCache = Mutex<HashMap<Digest, MeaningReading>>;
 
-impl InferenceRouterActor {
+impl Router {
     /// Adds a verdict to each receipt that the terms have a question for, up to the first refusal.
     ///
     /// # Errors
@@ -74,7 +75,7 @@ impl InferenceRouterActor {
                 },
             };
             terms.judge(receipt, worst);
-            self.gates.count_last(receipt);
+            count_last(&self.gate_meter, receipt);
             if !receipt.passed() {
                 break;
             }
@@ -129,8 +130,10 @@ impl InferenceRouterActor {
         let (conversation, hold) = (ConversationKey::of(&request), hold.free_of_charge());
         let plan =
             self.plan(&mut request, hold.client, conversation, self.pool.begin(), deadline).await?;
-        let (_, answer) =
-            Attempts::new(self, &request, &hold, None, deadline, deadline).run(&plan.steps).await?;
+        let mut log = AttemptLog::default();
+        let (_, answer) = Attempts::new(self, &request, &hold, &mut log, None, deadline, deadline)
+            .run(&plan.steps)
+            .await?;
         let probability = probability(&answer.text)
             .ok_or_else(|| InferenceError::Format("it has no probability".to_owned()))?;
         let reading = MeaningReading {

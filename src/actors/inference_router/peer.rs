@@ -4,10 +4,11 @@
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use bizra_domain::gossip::wire::{SharedModel, WORK, WorkPiece, WorkRequest};
+use bizra_domain::gossip::wire::{SharedModel, WORK, WORK_HEARTBEAT, WorkPiece, WorkRequest};
+use bizra_domain::inference::continuation::Producer;
 use bizra_domain::inference::conversation::Form;
-use bizra_domain::inference::recorded::RecordedAnswer;
-use bizra_domain::inference::request::RawRequest;
+use bizra_domain::inference::fit::ClaimedAnswer;
+use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawRequest};
 use bizra_domain::inference::task::{DIMENSIONS_MAX, INPUTS_MAX, Vector, vectors_digest};
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
@@ -17,6 +18,7 @@ use bizra_domain::inference::{
 use bizra_os::clock;
 use bizra_p2p::link::{BadAnswer, PeerLink, PeerPlace, ProvenAnswer};
 use bizra_p2p::{FrameStream, P2pError};
+use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{
     EnvelopeId, Options, PAYLOAD_BYTES_MAX, Parent, VerifiedEnvelope, examine,
 };
@@ -24,7 +26,7 @@ use bizra_proof::identity::PublicKey;
 use bizra_proof::json::canonical;
 use serde_json::Value;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use crate::actor::run_blocking;
 use crate::actors::inference_router::proof::asked;
@@ -34,6 +36,18 @@ use crate::messages::addr::Deadline;
 /// busy misses fewer. The end of the connection does not tell: yamux 0.14 wakes no reader when this side closes.
 const AWAY_LOOKS: u32 = 3;
 const LOOK_PAUSE: Duration = Duration::from_secs(5);
+
+/// Limits for the silence of a member.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MemberWaits {
+    /// Time without progress of its model.
+    pub(super) progress: Duration,
+    /// Whether another backend may be able to continue the stream. Then a member that misses a few heartbeats in
+    /// mid-answer is given up: QUIC reports a crash only after seconds, and a false alarm costs one prefill.
+    pub(super) has_standby: bool,
+}
+
+const HEARTBEATS_MISSED_MAX: u32 = 4;
 
 /// How long the new key of a member is waited for, and the time between two looks.
 const NEW_KEY_WAIT: Duration = Duration::from_secs(8);
@@ -70,13 +84,13 @@ pub(super) fn models(place: &PeerPlace) -> Vec<ModelInfo> {
     link.models.iter().map(model).collect()
 }
 
-/// Has the node that has the place answer, unless it shows no progress for `silence`. Dropping the future cancels the work there.
+/// Has the node that has the place answer, unless it is silent for too long. Dropping the future cancels the work there.
 pub(super) async fn generate(
     place: &PeerPlace,
     request: &InferenceRequest,
     pieces: Option<mpsc::Sender<AnswerPiece>>,
     until: Deadline,
-    silence: Duration,
+    waits: MemberWaits,
 ) -> Result<Generated, BackendError> {
     let began = Instant::now();
     let Some(link) = place.link() else {
@@ -103,23 +117,57 @@ pub(super) async fn generate(
         wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
         // Also for a caller that does not stream: nothing else tells a working member from a silent one.
         is_streamed: true,
+        can_continue: true,
     };
     let unreachable =
         |error: P2pError| BackendError::Unreachable(format!("{}: {error}", link.name));
     let (peer_id, addresses) = (&link.peer_id, &link.addresses);
+    let mut received = Received::default();
     let answer = async {
-        let asked = timeout(silence, link.network.ask(peer_id, addresses, WORK, &work)).await;
+        let asked =
+            timeout(waits.progress, link.network.ask(peer_id, addresses, WORK, &work)).await;
         let (first, frames) = asked.map_err(|_| silent(place, None))?.map_err(unreachable)?;
         tokio::select! {
-            received = receive(first, frames, place, &link, pieces, began, silence) => received,
+            end = received.read(first, frames, request, (place, &link), pieces, waits) => end,
             () = gone(place) => Err(left(&link, &"it answers nothing any more")),
         }
     };
     let late = BackendError::Timeout { backend: place.name().to_owned(), stage: WaitStage::Total };
-    let answer = tokio::time::timeout_at(until.instant(), answer).await.unwrap_or(Err(late))?;
-    let Received { shown, first, envelope, vectors } = answer;
+    let end = timeout_at(until.instant(), answer).await.unwrap_or(Err(late));
+    let Received { text, thoughts, producer, first, vectors } = received;
+    let is_reasoned = !thoughts.is_empty();
+    let check = |text, is_ended, producer: Option<Producer>, envelope| {
+        let Some(Producer { model, model_digest: Some(model_digest), .. }) = producer else {
+            return;
+        };
+        let (peer_id, answer) = (link.peer_id.clone(), ClaimedAnswer { text, is_ended });
+        place.offer(ProvenAnswer {
+            peer_id,
+            request: request.clone(),
+            answer,
+            model,
+            model_digest,
+            envelope,
+        });
+    };
+    let envelope = match end {
+        Ok(envelope) => envelope,
+        Err(error) => {
+            // Or a member could have any text continued and sealed by leaving before its proof.
+            if request.is_streamed && !text.is_empty() && !is_reasoned && is_checkable(request) {
+                check(text, false, producer, Vec::new());
+            }
+            return Err(error);
+        }
+    };
+    let shown = request.is_streamed.then_some(text);
     let vectors_hash = (!vectors.is_empty()).then(|| vectors_digest(&vectors).to_hex());
-    let asked = asked(request).map_err(|error| failed(place, error.to_string()))?;
+    let mut asked = asked(request).map_err(|error| failed(place, error.to_string()))?;
+    if let Some(producer) = producer {
+        asked["model_digest"] = producer.model_digest.into();
+        asked["thoughts_hash"] =
+            is_reasoned.then(|| domain_separated_digest(thoughts.as_bytes()).to_hex()).into();
+    }
     let key = signer(place, &link, &envelope).await;
     // Reads up to two mebibytes.
     let proven = run_blocking(move || {
@@ -130,41 +178,36 @@ pub(super) async fn generate(
         BackendError::PeerFailed(format!("the answer of {} is not believed: {reason}", link.name))
     })?;
     let duration = began.elapsed();
-    offer(place, &link, request, &payload, envelope);
+
     let parent = Parent { id: verified.id, content_hash: *verified.content_hash.as_bytes() };
-    let mut generated = generated(&payload, parent, first.unwrap_or(duration), duration);
-    generated.vectors = vectors;
+    let mut generated =
+        generated(&payload, parent, first.map_or(duration, |at| at - began), duration);
+    (generated.vectors, generated.thoughts) = (vectors, thoughts);
+    // A model that reads the text cannot follow the reasoning before it.
+    if payload["tier"] == Tier::Edge.as_str()
+        && payload.get("thoughts_hash").is_none()
+        && is_checkable(request)
+    {
+        let Generated { text, model, model_digest, finish_reason, .. } = generated.clone();
+        // A stop string is no end of the model's.
+        let is_ended = finish_reason == FinishReason::Stop && request.stop.is_empty();
+        check(text, is_ended, Some(Producer { model, model_digest, engine: None }), envelope);
+    }
     // The counts are the member's claim, and are charged to the caller.
-    let output_max =
-        estimate::answer_tokens_max(&generated.text, &generated.calls).min(request.max_tokens);
+    let prefix_bytes = request.prefix.as_ref().map_or(0, |it| it.text.len() + it.thoughts.len());
+    let output_max = estimate::answer_tokens_max(&generated.text, &generated.calls) + prefix_bytes;
+    let output_max = output_max.min(request.max_tokens);
     generated.prompt_tokens = generated.prompt_tokens.min(estimate::prompt_tokens_max(request));
     generated.completion_tokens = generated.completion_tokens.min(output_max);
     Ok(generated)
 }
 
-/// Has an answer checked later, if a model that reads it can say whether it is its own.
-fn offer(
-    place: &PeerPlace,
-    link: &PeerLink,
-    request: &InferenceRequest,
-    payload: &Value,
-    envelope: Vec<u8>,
-) {
-    // Thoughts come before the text, and only their author has them.
-    if payload.get("thoughts_hash").is_some()
-        || !matches!(request.form, Form::Chat | Form::Completion)
-    {
-        return;
-    }
-    let Ok(recorded) = RecordedAnswer::read_any(payload) else { return };
-    place.offer(ProvenAnswer {
-        peer_id: link.peer_id.clone(),
-        request: request.clone(),
-        answer: recorded.claimed(),
-        model: payload["model"].as_str().unwrap_or_default().to_owned(),
-        model_digest: recorded.model_digest,
-        envelope,
-    });
+/// Whether a model that reads the request and its answer can say if that is its own.
+fn is_checkable(request: &InferenceRequest) -> bool {
+    matches!(request.form, Form::Chat | Form::Completion)
+        && request.tools.is_none()
+        && request.format.is_none()
+        && request.prefix.as_ref().is_none_or(|it| it.thoughts.is_empty())
 }
 
 /// Whose signature the answer needs. A member whose identity changed a moment ago signs with its new key before the
@@ -189,12 +232,19 @@ async fn gone(place: &PeerPlace) {
     }
 }
 
-fn left(link: &PeerLink, reason: &dyn Display) -> BackendError {
-    let name = &link.name;
-    BackendError::PeerFailed(format!("{name} left in the middle of its answer: {reason}"))
+/// Waits for one interval after another, so that a stall of this node counts as one.
+async fn heartbeats_missed() {
+    for _ in 0..HEARTBEATS_MISSED_MAX {
+        tokio::time::sleep(WORK_HEARTBEAT).await;
+    }
 }
 
-fn silent(place: &PeerPlace, first_token: Option<Duration>) -> BackendError {
+fn left(link: &PeerLink, reason: &dyn Display) -> BackendError {
+    let name = &link.name;
+    BackendError::PeerLeft(format!("{name} left in the middle of its answer: {reason}"))
+}
+
+fn silent(place: &PeerPlace, first_token: Option<Instant>) -> BackendError {
     let stage =
         if first_token.is_some() { WaitStage::BetweenTokens } else { WaitStage::FirstToken };
     BackendError::Timeout { backend: place.name().to_owned(), stage }
@@ -204,67 +254,103 @@ fn failed(place: &PeerPlace, reason: String) -> BackendError {
     BackendError::Failed { backend: place.name().to_owned(), reason }
 }
 
+/// The pieces of a member's answer so far.
+#[derive(Default)]
 struct Received {
-    /// The text that was handed on, if it was wanted as it came.
-    shown: Option<String>,
-    /// When the first of it came.
-    first: Option<Duration>,
-    /// The envelope as it came.
-    envelope: Value,
+    text: String,
+    thoughts: String,
+    /// The model that it named last. Earlier versions name none.
+    producer: Option<Producer>,
+    /// Arrival of the first text or reasoning.
+    first: Option<Instant>,
     /// Results of a task.
     vectors: Vec<Vector>,
 }
 
-async fn receive(
-    mut piece: WorkPiece,
-    mut frames: FrameStream,
-    place: &PeerPlace,
-    link: &PeerLink,
-    pieces: Option<mpsc::Sender<AnswerPiece>>,
-    began: Instant,
-    silence: Duration,
-) -> Result<Received, BackendError> {
-    let (mut shown, mut first) = (pieces.is_some().then(String::new), None);
-    let mut vectors = Vec::new();
-    loop {
-        match piece {
-            WorkPiece::Text(text) if text.is_empty() => {}
-            WorkPiece::Text(text) => {
-                first.get_or_insert_with(|| began.elapsed());
-                // What was not asked for is not kept.
-                if let (Some(pieces), Some(shown)) = (&pieces, &mut shown) {
-                    shown.push_str(&text);
-                    if shown.len() > PAYLOAD_BYTES_MAX {
-                        let reason = "it sends more than any proof holds".to_owned();
-                        return Err(failed(place, reason));
+impl Received {
+    /// Passes on `piece` and those after it, and returns the envelope as it came.
+    async fn read(
+        &mut self,
+        mut piece: WorkPiece,
+        mut frames: FrameStream,
+        request: &InferenceRequest,
+        (place, link): (&PeerPlace, &PeerLink),
+        pieces: Option<mpsc::Sender<AnswerPiece>>,
+        waits: MemberWaits,
+    ) -> Result<Value, BackendError> {
+        let mut progress_at = Instant::now();
+        loop {
+            let is_progress = !matches!(piece, WorkPiece::Heartbeat);
+            let shown = match piece {
+                WorkPiece::Heartbeat => None,
+                WorkPiece::Text(text) | WorkPiece::Thought(text) if text.is_empty() => None,
+                WorkPiece::Failed(failure) => return Err(failure.into_backend_error(place.name())),
+                WorkPiece::Producer(Producer { model, model_digest, engine }) => {
+                    // It goes into the envelope.
+                    let cut = |text: String| format!("{text:.MODEL_CHARS_MAX$}");
+                    let producer = Producer {
+                        model: cut(model),
+                        model_digest: model_digest.map(cut),
+                        engine: engine.map(cut),
+                    };
+                    Some(AnswerPiece::Producer(self.producer.insert(producer).clone()))
+                }
+                // An earlier version ignores the prefix, and begins anew.
+                _ if request.prefix.is_some() && self.producer.is_none() => {
+                    let reason = format!("{} runs a version that continues no answers", link.name);
+                    return Err(BackendError::Unable { field: "prefix", reason });
+                }
+                WorkPiece::Text(text) => {
+                    self.text.push_str(&text);
+                    Some(AnswerPiece::Text(text))
+                }
+                WorkPiece::Thought(thought) => {
+                    self.thoughts.push_str(&thought);
+                    Some(AnswerPiece::Thought(thought))
+                }
+                WorkPiece::Vectors(more) => {
+                    if self.vectors.len() + more.len() > INPUTS_MAX
+                        || more.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
+                    {
+                        return Err(failed(
+                            place,
+                            "it sends more vectors than any task has".to_owned(),
+                        ));
                     }
-                    let sent = pieces.send(AnswerPiece::Text(text)).await;
-                    sent.map_err(|_| BackendError::Cancelled)?;
+                    self.vectors.extend(more);
+                    None
                 }
+                WorkPiece::Envelope(envelope) => return Ok(envelope),
+            };
+            match self.text.len() + self.thoughts.len() {
+                0 => {}
+                1..=PAYLOAD_BYTES_MAX => _ = self.first.get_or_insert_with(Instant::now),
+                _ => return Err(failed(place, "it sends more than any proof holds".to_owned())),
             }
-            WorkPiece::Vectors(more) => {
-                if vectors.len() + more.len() > INPUTS_MAX
-                    || more.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
-                {
-                    return Err(failed(
-                        place,
-                        "it sends more vectors than any task has".to_owned(),
-                    ));
+            if let (Some(pieces), Some(shown)) = (&pieces, shown) {
+                pieces.send(shown).await.map_err(|_| BackendError::Cancelled)?;
+            }
+            if is_progress {
+                progress_at = Instant::now();
+            }
+            // Only a node's own engines are sure to continue whatever they began.
+            let is_engine = self.producer.as_ref().is_some_and(|it| it.engine.is_some());
+            let next = tokio::select! {
+                biased;
+                next = timeout_at((progress_at + waits.progress).into(), frames.receive()) => next,
+                () = heartbeats_missed(), if waits.has_standby && is_engine && self.first.is_some() => {
+                    return Err(left(link, &"it sends no heartbeats"));
                 }
-                vectors.extend(more);
-            }
-            WorkPiece::Envelope(envelope) => {
-                return Ok(Received { shown, first, envelope, vectors });
-            }
-            WorkPiece::Failed(failure) => return Err(failure.into_backend_error(place.name())),
+            };
+            let next = next.map_err(|_| silent(place, self.first))?;
+            piece = next.map_err(|error| left(link, &error))?;
         }
-        let next = timeout(silence, frames.receive()).await.map_err(|_| silent(place, first))?;
-        piece = next.map_err(|error| left(link, &error))?;
     }
 }
 
 /// The payload of the envelope, if it is the one that was asked for: with the id that was drawn for it, so
 /// that it is no older one, signed by `key`, over what was asked, with the text that was shown.
+/// If `asked` has the model digest and the hash of the reasoning that the member streamed, those must be signed too.
 fn prove(
     envelope: &Value,
     id: EnvelopeId,
@@ -297,10 +383,15 @@ fn prove(
         "tools_hash",
         "format_hash",
         "suffix_hash",
+        "prefix_hash",
         "form",
     ];
     if payload["type"] != "inference" || !asked_for.into_iter().all(is_alike) {
         return Err("it answers something else than was asked".to_owned());
+    }
+    let differs = |name: &str| asked.get(name).is_some_and(|streamed| payload[name] != *streamed);
+    if differs("model_digest") || differs("thoughts_hash") {
+        return Err("it proves another model or other reasoning than it sent".to_owned());
     }
     if payload["vectors_hash"].as_str() != vectors_hash {
         return Err("it proves other vectors than were sent".to_owned());
@@ -415,5 +506,13 @@ mod tests {
             assert!(judge(&envelope, None).is_err(), "{attack}");
         }
         assert!(judge(&honest, Some("no")).is_err(), "another text was shown");
+        for name in ["model_digest", "thoughts_hash"] {
+            let mut streamed = asked.clone();
+            streamed[name] = "aa".into();
+            assert!(
+                prove(&honest, ID, member.public_key(), &streamed, None, None).is_err(),
+                "{name}"
+            );
+        }
     }
 }

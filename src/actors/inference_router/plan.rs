@@ -11,9 +11,7 @@ use bizra_domain::inference::{
 use bizra_domain::ledger::{Demand, LOCAL, Usage};
 use bizra_domain::rate::ClientAddr;
 
-use crate::actors::inference_router::{
-    Backend, BackendAddr, InferenceRouterActor, is_node_id, unanswered,
-};
+use crate::actors::inference_router::{Backend, BackendAddr, Router, is_node_id, unanswered};
 use crate::messages::addr::Deadline;
 
 /// Advice for a prompt that failed here while the pool could have answered it.
@@ -54,7 +52,7 @@ impl Plan {
     }
 }
 
-impl InferenceRouterActor {
+impl Router {
     /// Plans a request of `client`, and replaces the model that it names by the listed name. Equal backends take
     /// turns by `turn`.
     pub(super) async fn plan(

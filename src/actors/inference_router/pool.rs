@@ -1,4 +1,4 @@
-//! What the router knows of its backends. All its incarnations share it.
+//! Queues, circuit breakers and timings of the backends, as one incarnation of the router knows them.
 //!
 //! The rules are in `bizra_domain::inference`; here they meet the clock, the lock and those who wait.
 
@@ -30,7 +30,8 @@ use crate::metrics::{AnswerFigures, InferenceMeter, Metrics, RoutingMeter};
 /// How often a request that waits is told its place in the queue.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
 
-/// What all incarnations of a router share; cheap to clone.
+/// Shared by the requests of one incarnation; cheap to clone. They take its lock for a microsecond or so, where a
+/// message would cost a task switch.
 #[derive(Clone, Debug)]
 pub(super) struct BackendPool(Arc<PoolInner>);
 
@@ -77,6 +78,15 @@ enum Called {
     In,
     /// Its place went to a client with less.
     Off,
+}
+
+/// The circuit breaker that guards a call.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum BreakerUse<'m> {
+    /// That of the named model, or of the default.
+    Of(Option<&'m str>),
+    /// None: an interrupted stream polls for a few seconds, and must neither open a breaker nor wait for one.
+    Bypass,
 }
 
 /// Why a backend is not asked.
@@ -196,12 +206,12 @@ impl BackendPool {
         &self,
         index: usize,
         hold: &TokenHold,
-        model: Option<&str>,
+        breaker: BreakerUse<'_>,
         deadline: Deadline,
         on_wait: impl Fn(usize),
     ) -> Result<CallPermit, NotAdmitted> {
         let (came, client) = (Instant::now(), hold.client);
-        let mut place = self.try_acquire(index, client, model, deadline)?;
+        let mut place = self.try_acquire(index, client, breaker, deadline)?;
         if let Some((ticket, called)) = &mut place.waits {
             let turn = async {
                 let mut ticks = tokio::time::interval(PLACE_EVERY);
@@ -230,10 +240,16 @@ impl BackendPool {
         let waited = came.elapsed();
         place.holder = Some((client, hold.reservation.priority, Instant::now()));
         self.meter().waited(self.name(index), waited);
-        let pass = self.pass(place, model, waited);
-        pass.ok_or_else(|| {
-            NotAdmitted::Open(self.known().breakers.open_for(index, model, self.now()))
-        })
+        // The breaker may have opened meanwhile.
+        let pass = match breaker {
+            BreakerUse::Bypass => None,
+            BreakerUse::Of(model) => {
+                let (now, breakers) = (self.now(), &mut self.known().breakers);
+                let pass = breakers.enter(index, model, now);
+                Some(pass.ok_or_else(|| NotAdmitted::Open(breakers.open_for(index, model, now)))?)
+            }
+        };
+        Ok(CallPermit { place, pass, is_open: true, began: Instant::now(), waited })
     }
 
     /// A place at the door of the backend, inside or in the queue.
@@ -241,12 +257,14 @@ impl BackendPool {
         &self,
         index: usize,
         client: ClientAddr,
-        model: Option<&str>,
+        breaker: BreakerUse<'_>,
         deadline: Deadline,
     ) -> Result<BackendPermit, NotAdmitted> {
         let now = self.now();
         let mut known = self.known();
-        if !known.breakers.would_pass(index, model, now) {
+        if let BreakerUse::Of(model) = breaker
+            && !known.breakers.would_pass(index, model, now)
+        {
             return Err(NotAdmitted::Open(known.breakers.open_for(index, model, now)));
         }
         let backend_state = &mut known.backends[index];
@@ -279,18 +297,6 @@ impl BackendPool {
         })
     }
 
-    /// Lets a call pass the breaker, which may have opened meanwhile.
-    fn pass(
-        &self,
-        place: BackendPermit,
-        model: Option<&str>,
-        waited: Duration,
-    ) -> Option<CallPermit> {
-        let index = place.index;
-        let pass = Some(self.known().breakers.enter(index, model, self.now())?);
-        Some(CallPermit { place, pass, began: Instant::now(), waited })
-    }
-
     /// How long a request would wait for the backend.
     fn wait(&self, index: usize, client: ClientAddr) -> Option<Duration> {
         self.known().backends[index].admission.wait(client)
@@ -304,12 +310,10 @@ impl BackendPool {
     }
 
     /// Notes who answered; tells how many of the recent answers each backend gave.
-    pub(super) fn note(&self, conversation: ConversationKey, index: Option<usize>) -> Vec<u64> {
+    pub(super) fn note(&self, conversation: ConversationKey, index: usize) -> Vec<u64> {
         let mut known = self.known();
-        if let Some(index) = index {
-            known.affinity.note(conversation, index);
-            known.work.note(index);
-        }
+        known.affinity.note(conversation, index);
+        known.work.note(index);
         let work = self.backends().iter().zip(known.work.counts());
         // A place that nobody has or had is nobody who could have worked.
         let work = work.filter(|(backend, count)| **count > 0 || !backend.addr.is_vacant());
@@ -437,6 +441,8 @@ impl Drop for BackendPermit {
 pub(super) struct CallPermit {
     place: BackendPermit,
     pass: Option<breaker::BreakerPass>,
+    /// Whether its outcome is yet to be recorded.
+    is_open: bool,
     began: Instant,
     waited: Duration,
 }
@@ -479,9 +485,11 @@ impl CallPermit {
     }
 
     fn close(&mut self, blame: Blame, word: &'static str) {
-        let Some(pass) = self.pass.take() else { return };
         let (pool, index) = (&self.place.pool, self.place.index);
-        pool.tried(index, word);
+        if std::mem::take(&mut self.is_open) {
+            pool.tried(index, word);
+        }
+        let Some(pass) = self.pass.take() else { return };
         let mut known = pool.known();
         if blame == Blame::Fails {
             known.backends[index].last_error = Some((word, Instant::now()));

@@ -1,5 +1,6 @@
 //! What an answer's envelope says.
 
+use bizra_domain::inference::continuation::Part;
 use bizra_domain::inference::conversation::{Form, Role};
 use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
@@ -27,6 +28,8 @@ pub(super) struct AnswerProof<'a> {
     pub(super) is_degraded: bool,
     pub(super) attempts: &'a [Attempt],
     pub(super) generated: &'a Generated,
+    /// The parts of a stream; they are recorded if there are several.
+    pub(super) parts: &'a [Part],
     /// Of each content that the model read, by its name.
     pub(super) input: &'a [(&'static str, Receipt)],
     /// The same of the answer, its text first.
@@ -79,6 +82,9 @@ impl AnswerProof<'_> {
             "engine": generated.engine,
             "finish_reason": generated.finish_reason.as_str(),
         });
+        if self.parts.len() > 1 {
+            payload["parts"] = self.parts.iter().map(part).collect();
+        }
         if !generated.calls.is_empty() {
             payload["tool_calls"] = generated.calls.iter().map(ToolCall::to_json).collect();
         }
@@ -107,6 +113,7 @@ impl AnswerProof<'_> {
             TOOLS_HASH,
             FORMAT_HASH,
             SUFFIX_HASH,
+            PREFIX_HASH,
         ]) {
             if let Some(value) = asked.get_mut(key) {
                 payload[key] = value.take();
@@ -133,6 +140,9 @@ impl Serialize for Receipts<'_> {
 const HISTORY_HASH: &str = "history_hash";
 /// The hash of the text after the gap; only of fill-in-the-middle.
 const SUFFIX_HASH: &str = "suffix_hash";
+
+/// The hash of the beginning of the answer that a member asked to have continued; the text is the rest.
+const PREFIX_HASH: &str = "prefix_hash";
 
 /// The name of the request's [`Form`]; absent for a chat.
 const FORM: &str = "form";
@@ -195,6 +205,9 @@ pub(super) fn asked(request: &InferenceRequest) -> Result<Value, InferenceError>
     if let Some(suffix) = &request.suffix {
         asked[SUFFIX_HASH] = hash(suffix).into();
     }
+    if let Some(prefix) = &request.prefix {
+        asked[PREFIX_HASH] = prefix.digest().to_hex().into();
+    }
     if request.form != Form::Chat {
         asked[FORM] = request.form.as_str().into();
     }
@@ -209,6 +222,19 @@ fn random_id() -> Result<EnvelopeId, InferenceError> {
     getrandom::fill(&mut drawn)
         .map_err(|error| InferenceError::Failed(format!("no randomness: {error}")))?;
     Ok(EnvelopeId(drawn))
+}
+
+fn part(part: &Part) -> Value {
+    json!({
+        "tier": part.tier.as_str(),
+        "backend": part.backend,
+        "node_id": part.node_id,
+        "model": part.producer.model,
+        "model_digest": part.producer.model_digest,
+        "engine": part.producer.engine,
+        "text_bytes": part.text_bytes,
+        "thoughts_bytes": part.thoughts_bytes,
+    })
 }
 
 fn attempt(attempt: &Attempt) -> Value {

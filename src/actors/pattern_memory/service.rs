@@ -56,9 +56,8 @@ pub struct PatternServiceParts {
     pub meter: PatternMeter,
 }
 
-/// Keeps memory and store alike. All incarnations share one: work that was begun goes on with the memory
-/// that it began with, and of two memories over one store each would refuse what the other wrote. It also
-/// holds up to 200 MB, which a restart need not read again.
+/// Keeps memory and store alike. All incarnations share one, because of two writers each would refuse what the
+/// other wrote; [`PatternService::open`] replaces its content.
 #[derive(Debug)]
 pub struct PatternService {
     parts: PatternServiceParts,
@@ -68,7 +67,7 @@ pub struct PatternService {
     ledger_state: AsyncMutex<LedgerState>,
     view: ArcSwap<PatternView>,
     uses: Mutex<HashMap<PatternId, (u64, i64)>>,
-    computing: Semaphore,
+    computing: Arc<Semaphore>,
 }
 
 /// What only one works with at a time.
@@ -84,7 +83,7 @@ impl PatternService {
     /// One that has read nothing yet.
     pub fn new(parts: PatternServiceParts) -> Self {
         let view = ArcSwap::from_pointee(PatternView::empty(parts.bounds));
-        let computing = Semaphore::new(parts.computing_max.max(1));
+        let computing = Arc::new(Semaphore::new(parts.computing_max.max(1)));
         Self {
             parts,
             waiting: Mutex::default(),
@@ -96,21 +95,14 @@ impl PatternService {
         }
     }
 
-    /// Reads the store, unless what is in memory is what it has.
+    /// Reads the store, in place of what is in memory, after the batch that is being written.
     ///
     /// # Errors
     /// When the store cannot be read, or what it has is damaged.
     pub async fn open(&self) -> Result<(), StoreError> {
         let mut ledger_state = self.ledger_state.lock().await;
-        if let Some(ledger) = &ledger_state.ledger {
-            let held = ledger.view().revision;
-            let kept = self.parts.store.run_blocking(Store::pattern_revision).await?;
-            if kept == held {
-                return Ok(());
-            }
-            warn!(held, kept, "patterns in memory are not those on disk; they are read again");
-            ledger_state.ledger = None;
-        }
+        // First, so that up to 200 MB are not held twice.
+        ledger_state.ledger = None;
         ledger_state.ledger = Some(self.load().await?);
         Ok(())
     }
@@ -247,8 +239,9 @@ impl PatternService {
         work: impl FnOnce() -> Result<T, MemoryError> + Send + 'static,
     ) -> Result<T, MemoryError> {
         // It is never closed.
-        let _place = self.computing.acquire().await.map_err(unavailable)?;
-        run_blocking(work).await
+        let permit = Arc::clone(&self.computing).acquire_owned().await.map_err(unavailable)?;
+        // Held by the thread, which goes on when its caller leaves.
+        run_blocking(move || (work(), permit).0).await
     }
 
     /// Does the jobs that wait, as many as go together.

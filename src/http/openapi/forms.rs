@@ -135,7 +135,7 @@ forms! {
     /// State of an actor.
     ActorStateName: one_of(
         [
-            ActorState::Running,
+            ActorState::Running, ActorState::Overdue,
             ActorState::Waiting,
             ActorState::Starting,
             ActorState::Stopping,

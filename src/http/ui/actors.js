@@ -46,7 +46,7 @@ function Details({ actor, isEngine, waitsFor }) {
       : actor.critical
       ? "The node needs this actor. It is started again at once; only if it fails many times in a short while, the node ends."
       : "It is started again at once. The node goes on without it."}</p>
-    <p class="actions"><button class="danger" disabled=${actor.state !== "running"} onClick=${fail}>Make it fail</button></p>
+    <p class="actions"><button class="danger" disabled=${!["running", "overdue"].includes(actor.state)} onClick=${fail}>Make it fail</button></p>
     <${Problem} error=${error} />`;
 }
 

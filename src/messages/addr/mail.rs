@@ -1,8 +1,8 @@
 //! What travels to an actor: messages, and the places they hold on the way.
 
 use std::any::Any;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 
@@ -97,6 +97,9 @@ pub struct Permit(Arc<PermitState>);
 struct PermitState {
     limit: Arc<MailboxLimit>,
     is_taken: AtomicBool,
+    /// Whether its work was aborted with the incarnation, and so did not cause the end.
+    is_aborted: AtomicBool,
+    call_state: OnceLock<Arc<dyn Any + Send + Sync>>,
     /// Whether the limit counts it; not when a successor took the place over.
     is_counted: AtomicBool,
 }
@@ -106,6 +109,8 @@ impl Permit {
         Self(Arc::new(PermitState {
             limit: Arc::clone(limit),
             is_taken: AtomicBool::new(false),
+            is_aborted: AtomicBool::new(false),
+            call_state: OnceLock::new(),
             is_counted: AtomicBool::new(is_counted),
         }))
     }
@@ -124,11 +129,32 @@ impl Permit {
         self.0.is_taken.load(Ordering::Acquire)
     }
 
+    /// Marks that its work is aborted.
+    pub(crate) fn abort(&self) {
+        self.0.is_aborted.store(true, Ordering::Release);
+    }
+
+    /// Whether the message may have ended the incarnation that took it.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.is_taken() && !self.0.is_aborted.load(Ordering::Acquire)
+    }
+
+    /// See [`MessageContext::call_state`](crate::actor::MessageContext::call_state).
+    pub(crate) fn call_state<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let state = self.0.call_state.get_or_init(|| Arc::new(T::default()));
+        debug_assert!(state.is::<T>(), "one call has one type of state");
+        Arc::clone(state).downcast().unwrap_or_default()
+    }
+
     /// The same place for saying the message again: whoever was let in once is not refused because
     /// an actor died.
     pub(super) fn renew(self) -> Self {
         let is_counted = self.0.is_counted.swap(false, Ordering::AcqRel);
-        Self::new(&self.0.limit, is_counted)
+        let next = Self::new(&self.0.limit, is_counted);
+        if let Some(state) = self.0.call_state.get() {
+            next.0.call_state.get_or_init(|| Arc::clone(state));
+        }
+        next
     }
 }
 

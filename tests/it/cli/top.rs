@@ -101,7 +101,7 @@ async fn an_actor_is_made_to_fail_and_a_model_answers_with_its_proof() {
     top.shows(&["healthy, up", "Requests", "bizra-demo", "edge"]).await;
     top.press("2");
     top.shows(&["MESSAGES/S", "identity *", "- inference"]).await;
-    top.press(" \r");
+    top.press(" \x1b[B\r");
     top.shows(&["identity: started 1 times", "it has not failed"]).await;
     top.press("\x0b");
     top.shows(&["Make it fail?", "identity fails"]).await;

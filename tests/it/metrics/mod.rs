@@ -125,7 +125,7 @@ async fn every_family_moves_when_what_it_counts_happens() {
 
 /// Router, model, envelope and key: whoever judges needs no message for it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prompt_takes_four_messages_between_actors() {
+async fn a_prompt_takes_six_messages_between_actors() {
     let house = House::new(|_| ()).await;
     // After the first one the router knows for some seconds who has models.
     house.generate(json!({ "prompt": "Once upon", "max_tokens": 2 })).await;
@@ -140,7 +140,8 @@ async fn a_prompt_takes_four_messages_between_actors() {
             .map(|(series, count)| (count - before.0.get(&series).unwrap_or(&0.0), series))
             .filter(|(count, _)| *count > 0.0)
             .collect();
-        assert_eq!(sent.iter().map(|(count, _)| count).sum::<f64>(), 4.0, "{sent:?}");
+        assert_eq!(sent.iter().map(|(count, _)| count).sum::<f64>(), 6.0, "{sent:?}");
+        assert!(sent.iter().any(|(count, series)| *count == 2.0 && series.contains("gate-chain")));
     }
 }
 

@@ -1,4 +1,4 @@
-//! A node that pulls: over REST, told on the WebSocket's topic, outliving its actor.
+//! A node that pulls: over REST, told on the WebSocket's topic, and across a restart of its actor.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::live::{self, Client, SECOND};
 use crate::models::hub::{Double, MODEL, Place, Reply, catalogue, name};
-use crate::support::{permanent, root, settings};
+use crate::support::{permanent, root, settings, until};
 
 /// A node whose hub is `double`, with the demo model as its only entry.
 async fn start(place: &Place, double: &Double) -> (Node, Client) {
@@ -171,7 +171,7 @@ async fn what_cannot_be_done_has_its_status() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pull_outlives_its_actor_and_ends_when_it_is_told_to() {
-    let double = Double::serve(MODEL, [Reply::Hang(2_000_000), Reply::Hang(1_000_000)]);
+    let double = Double::serve(MODEL, [1000; 8].map(Reply::Hang));
     let place = Place::new();
     let (node, client) = start(&place, &double).await;
     let (_, pull) = client.post("/models/pull", &json!({ "name": "demo" })).await;
@@ -185,11 +185,12 @@ async fn a_pull_outlives_its_actor_and_ends_when_it_is_told_to() {
     }
     let (status, ended) = client.post(&format!("/models/pulls/{id}/cancel"), &json!({})).await;
     assert_eq!((status, &ended["state"]), (200, &json!("cancelled")));
+    let requests = double.requests().len();
     // The next one begins where it ended, and the end of the node ends it.
     let (_, pull) = client.post("/models/pull", &json!({ "name": "demo" })).await;
     assert_ne!(pull["id"], id.as_str());
     let asked = async {
-        while double.requests().len() < 2 {
+        while double.requests().len() <= requests {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -248,4 +249,18 @@ async fn at_most_two_run_and_sixteen_are_open() {
     };
     tokio::time::timeout(60 * SECOND, next).await.unwrap();
     pull(16).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_download_that_hangs_is_resumed_by_a_restart() {
+    let (place, double) = (Place::new(), Double::serve(MODEL, [Reply::Hang(MODEL.len() / 2)]));
+    let (node, client) = start(&place, &double).await;
+    let (_, pull) = client.post("/models/pull", &json!({ "name": "demo" })).await;
+    until(|| !double.requests().is_empty()).await;
+    client.post("/actors/models/stop", &json!({})).await;
+    // Sooner than the download itself would give up on the connection.
+    let pull =
+        tokio::time::timeout(20 * SECOND, ended(&client, pull["id"].as_str().unwrap())).await;
+    assert_eq!(pull.unwrap()["state"], "done");
+    node.shutdown().await;
 }

@@ -107,6 +107,11 @@ pub(crate) async fn chat(
     }
 }
 
+/// A chat template that leaves the last message open.
+async fn render(axum::Json(body): axum::Json<Value>) -> axum::Json<Value> {
+    axum::Json(json!({ "prompt": body["messages"].as_array().unwrap().last().unwrap()["content"] }))
+}
+
 impl Double {
     pub(crate) fn new(models: &[&str]) -> Self {
         let double = Self::default();
@@ -129,6 +134,7 @@ impl Double {
             .route("/v1/models", get(models_of))
             .route("/v1/chat/completions", post(chat))
             .route("/v1/systemone", post(chat))
+            .route("/apply-template", post(render))
             .with_state(self.clone())
     }
 

@@ -149,6 +149,7 @@ async fn pictures_are_shown_and_thoughts_and_the_stop_string_come_back() {
     assert_eq!((&*generated.thoughts, &*generated.text), ("hm", "a cat"));
     assert_eq!(generated.stop_sequence.as_deref(), Some("!"));
     assert!(matches!(pieces.recv().await, Some(AnswerPiece::Begun { model, .. }) if model == "m"));
+    assert!(matches!(pieces.recv().await, Some(AnswerPiece::Producer(it)) if it.model == "m"));
     assert_eq!(pieces.recv().await, Some(AnswerPiece::Thought("hm".into())));
     let content = json!([
         { "type": "image_url", "image_url": { "url": url } }, { "type": "text", "text": "why?" },
@@ -557,7 +558,7 @@ async fn a_slow_reader_slows_the_server_down() {
     let (_root, addr) = start(&double).await;
     let (upstream, chunks) = mpsc::channel(1);
     double.script(Script::Live(chunks));
-    let (sender, mut pieces) = mpsc::channel(1);
+    let (sender, mut pieces) = mpsc::channel(2);
     let task = tokio::spawn(async move { ask(&addr, raw(), Some(sender)).await });
     // More than all buffers between them hold, a KiB at a time.
     let text = "x".repeat(200);
@@ -608,15 +609,14 @@ async fn no_more_requests_run_than_the_server_is_given() {
 }
 
 #[tokio::test]
-async fn answers_go_on_when_the_actor_is_replaced() {
+async fn a_request_ends_with_its_actor_and_goes_to_the_next() {
     let double = Double::new(&["m"]);
     let (root, addr) = start(&double).await;
     let upstream = endless(&double).await;
     let task = tokio::spawn(async move { ask(&addr, raw(), None).await });
     until(|| !double.asked.lock().unwrap().is_empty()).await;
+    double.script(Script::Stream(vec![piece("whole"), finish("stop"), done()]));
     inject_fault(&root, NAME, Fault::Panic).await;
-    upstream.send(piece(" whole")).await.unwrap();
-    upstream.send(finish("stop")).await.unwrap();
-    upstream.send(done()).await.unwrap();
-    assert_eq!(task.await.unwrap().unwrap().text, "half whole");
+    tokio::time::timeout(20 * SECOND, upstream.closed()).await.expect("the first one is aborted");
+    assert_eq!(task.await.unwrap().unwrap().text, "whole");
 }

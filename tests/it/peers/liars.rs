@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bizra_domain::gossip::wire::WorkFailure;
 use bizra_engine::model::{ModelSource, digest};
 use bizra_proof::digest::domain_separated_digest;
 
@@ -18,6 +19,8 @@ enum Lie {
     OtherModel,
     /// The token counts are far above what the text can have.
     Inflated,
+    /// Another model wrote the text, and the member leaves before its proof.
+    Unproven,
     /// There is no answer at all.
     Silent,
 }
@@ -107,6 +110,16 @@ impl Stranger {
                         continue;
                     }
                     let envelope = self.envelope(&asked, lie);
+                    if lie == Lie::Unproven {
+                        let producer = serde_json::from_value(envelope["payload"].clone()).unwrap();
+                        let reason = "gone".to_owned();
+                        let rest = [WorkPiece::Text(OTHER_TEXT.to_owned()), WorkPiece::Failed(WorkFailure::Rejected { reason })];
+                        for piece in [WorkPiece::Producer(producer)].into_iter().chain(rest) {
+                            let _ = frames.send(&piece).await;
+                        }
+                        held.push(frames);
+                        continue;
+                    }
                     let _ = frames.send(&WorkPiece::Envelope(envelope)).await;
                 }
             }
@@ -196,6 +209,24 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
         assert_eq!((status, &peer["score"]), (200, &json!(1.0)), "{peer}");
     }
     host.until("their return", |peers| peers.iter().all(|it| it["backend"] != Value::Null)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn text_without_a_proof_is_checked_too() {
+    let (host, liar) = (machine(66, true).await, Stranger::new(67));
+    liar.enter(&Invitation::from_line(&host.invite(1).await).unwrap()).await;
+    let story = async {
+        host.until("its model", |peers| peers.iter().any(has_model)).await;
+        let backend = host.peers().await[0]["node_id"].clone();
+        let (_, stream) =
+            host.ask(json!({ "backend": backend, "temperature": 0, "stream": true })).await;
+        assert!(stream.as_str().unwrap().contains(OTHER_TEXT), "{stream}");
+        host.until("the check", |peers| peers[0]["foreign_answers"] == 1).await;
+    };
+    tokio::select! {
+        () = liar.deceive(Lie::Unproven) => panic!("its network ended"),
+        () = story => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

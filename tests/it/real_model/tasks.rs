@@ -169,7 +169,7 @@ async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
         let filled = ok(
             &client,
             "/infill",
-            json!({ "input_prefix": "a", "input_suffix": "b", "n_predict": 1 }),
+            json!({ "input_prefix": "a", "input_suffix": "b", "n_predict": 1, "temperature": 0 }),
         )
         .await;
         seen.push(
@@ -254,7 +254,7 @@ async fn a_new_engine_is_used_without_a_restart() {
 }
 
 /// Ollama, with its models in `dir`.
-async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, String) {
+pub(super) async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, String) {
     let address =
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let command = || {

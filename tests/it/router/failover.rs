@@ -223,17 +223,16 @@ async fn who_is_slow_to_begin_is_not_asked_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_known_of_backends_outlives_the_router() {
+async fn a_restart_of_the_router_closes_its_breakers() {
     let local = Double::new("local", Tier::Local, 8, gone());
     let edge = Double::new("edge", Tier::Edge, 8, QUICK);
     let house = over(&[edge, local.clone()], plain_with_breaker()).await;
     for _ in 0..5 {
         house.generate(Some("local")).await.unwrap();
     }
-    for fault in [Fault::Panic, Fault::Kill] {
-        inject_fault(&house.root, NAME, fault).await;
+    for _ in 0..2 {
         let answer = house.generate(Some("local")).await.unwrap();
-        assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "open"), "{fault:?}");
+        assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "open"));
     }
     assert_eq!(local.asked(), 6, "five requests and the canary");
     let metrics = house.metrics.encode().unwrap();
@@ -249,4 +248,9 @@ async fn what_is_known_of_backends_outlives_the_router() {
     ] {
         assert!(metrics.contains(line), "{line} in {metrics}");
     }
+    inject_fault(&house.root, NAME, Fault::Error).await;
+    let answer = house.generate(Some("local")).await.unwrap();
+    assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "unavailable"));
+    let closed = "bizra_inference_breaker{backend=\"local\",state=\"closed\"} 1";
+    assert!(house.metrics.encode().unwrap().contains(closed));
 }

@@ -22,6 +22,7 @@ use bizra_omega::messages::inference_router::{Answer, InferenceMsg, Progress};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, Root};
 use bizra_proof::envelope::EnvelopeDraft;
+use bizra_store::Store;
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -165,6 +166,7 @@ pub(crate) const BACKEND_PLACES: usize = 64;
 
 /// A router and what is behind it.
 pub(crate) struct House {
+    _dir: tempfile::TempDir,
     pub(crate) root: Root,
     pub(crate) router: Addr<InferenceMsg>,
     pub(crate) drafts: Arc<Mutex<Vec<EnvelopeDraft>>>,
@@ -207,7 +209,12 @@ where
             addr: addr.into(),
         });
     }
-    let gates = GateRunner::new(constitution, metrics);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Arc::new(Store::open(dir.path(), 0).unwrap());
+    let chain = support::judge(&GateRunner::new(constitution, metrics), &store);
+    let make = move || chain.clone();
+    let (spec, gates) = ChildSpec::actor("gate-chain", permanent(), SECOND, 2048, metrics, make);
+    children.push(spec);
     let notary = Notary::default();
     let drafts = notary.drafts.clone();
     let make = move || notary.clone();
@@ -221,7 +228,7 @@ where
     children.push(spec);
     let metrics = settings.metrics.clone();
     let root = support::root(&settings, children).await;
-    House { root, router, drafts, events, metrics }
+    House { root, router, drafts, events, metrics, _dir: dir }
 }
 
 /// What a backend calls its model.

@@ -158,7 +158,7 @@ async fn text_that_was_seen_is_never_begun_anew() {
     let house = house(&[edge.clone(), local]).await;
     let (sender, mut pieces) = mpsc::channel(8);
     let error = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
-    assert!(matches!(error, InferenceError::Failed(_)), "{error:?}");
+    assert!(matches!(error, InferenceError::Interrupted { .. }), "{error:?}");
     assert_eq!(pieces.recv().await, Some(Progress::Piece(AnswerPiece::Text("half".into()))));
     assert_eq!(pieces.recv().await, None);
     assert_eq!(edge.left(), 1, "no other backend was asked");
@@ -255,10 +255,7 @@ async fn an_answer_that_breaks_off_unseen_is_made_by_another() {
     let (edge, house) = house_of().await;
     let (sender, _pieces) = mpsc::channel(8);
     let error = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
-    assert!(
-        matches!(&error, InferenceError::Failed(said) if said.contains("broke off")),
-        "{error}"
-    );
+    assert!(matches!(&error, InferenceError::Interrupted { .. }), "{error}");
     assert_eq!(edge.left(), 1);
 }
 

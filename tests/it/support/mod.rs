@@ -54,7 +54,9 @@ pub(crate) enum FragileMsg {
     /// Answers with the spans the handler runs in, outermost first, and those of the work it hands
     /// on. Idempotent.
     Spans { reply: Reply<[String; 2]> },
-    /// Hands a sleep on to a task that then writes the number down. Not idempotent.
+    /// Spawns work that never ends, except in the fifth incarnation, which answers. Idempotent.
+    Hang { reply: Reply<()> },
+    /// Spawns a durable write, which sleeps and then writes the number down. Not idempotent.
     WriteLater { number: u64, pause: Duration, reply: Reply<()> },
     /// Hands on work that panics, to a task or to a thread. Not idempotent.
     LoseWork { is_blocking: bool, reply: Reply<()> },
@@ -70,6 +72,7 @@ impl ActorMessage for FragileMsg {
             Self::Sleep { .. } => "sleep",
             Self::Spin { .. } => "spin",
             Self::Spans { .. } => "spans",
+            Self::Hang { .. } => "hang",
             Self::WriteLater { .. } => "write_later",
             Self::LoseWork { .. } => "lose_work",
         }
@@ -78,7 +81,11 @@ impl ActorMessage for FragileMsg {
     fn is_idempotent(&self) -> bool {
         matches!(
             self,
-            Self::Echo { .. } | Self::Poison { .. } | Self::Sleep { .. } | Self::Spin { .. }
+            Self::Echo { .. }
+                | Self::Poison { .. }
+                | Self::Sleep { .. }
+                | Self::Spin { .. }
+                | Self::Hang { .. }
         )
     }
 
@@ -88,6 +95,7 @@ impl ActorMessage for FragileMsg {
             Self::Write { reply, .. } | Self::WriteAndDie { reply, .. } => reply.is_closed(),
             Self::Poison { reply } => reply.is_closed(),
             Self::Spans { reply } => reply.is_closed(),
+            Self::Hang { reply } => reply.is_closed(),
             Self::Sleep { reply, .. } | Self::Spin { reply, .. } => reply.is_closed(),
             Self::WriteLater { reply, .. } | Self::LoseWork { reply, .. } => reply.is_closed(),
         }
@@ -193,23 +201,31 @@ impl Actor for Fragile {
                 let here = spans();
                 context.spawn(async move { reply.send([here, spans()]) });
             }
+            FragileMsg::Hang { reply } if *start == 5 => reply.send(()),
+            FragileMsg::Hang { reply } => {
+                self.journal.write("hang");
+                context.spawn(async move {
+                    let _reply = reply;
+                    std::future::pending().await
+                });
+            }
             FragileMsg::WriteLater { number, pause, reply } => {
                 let journal = self.journal.clone();
-                context.spawn(async move {
+                context.spawn_durable(async move {
                     tokio::time::sleep(pause).await;
                     journal.write(number.to_string());
                     reply.send(());
                 });
             }
             FragileMsg::LoseWork { is_blocking, reply } => {
-                let work = move || {
-                    let _reply = reply;
-                    panic!("lost with blocking {is_blocking}");
-                };
+                let work = move || panic!("lost with blocking {is_blocking}");
                 if is_blocking {
-                    context.spawn_blocking(work);
+                    context.spawn_blocking(reply, work);
                 } else {
-                    context.spawn(async move { work() });
+                    context.spawn(async move {
+                        let _reply = reply;
+                        work()
+                    });
                 }
             }
         }
@@ -253,7 +269,6 @@ pub(crate) fn gossip(
     store: &Arc<Store>,
 ) -> GossipActor {
     let (metrics, events) = (&settings.metrics, settings.events.clone());
-    let (places, reports, answers) = PeerPlace::all();
     GossipActor {
         models: ModelStore::new(Path::new("absent"), 0),
         config: GossipConfig::default(),
@@ -263,9 +278,7 @@ pub(crate) fn gossip(
         limits: RequestLimits::default(),
         gates: gates.clone(),
         store: Arc::clone(store),
-        places,
-        reports: Arc::new(tokio::sync::Mutex::new(reports)),
-        answers: Arc::new(tokio::sync::Mutex::new(answers)),
+        places: PeerPlace::all(),
         edge: Addr::new("edge", 16, metrics.addr("edge")),
         events,
         meter: metrics.federation(),

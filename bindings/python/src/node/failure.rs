@@ -131,7 +131,9 @@ impl From<InferenceError> for Error {
             InferenceError::Timeout => Error::new(Family::Timeout, message),
             InferenceError::Cancelled => Error::unavailable(message).code("CANCELLED"),
             InferenceError::PeerFailed(_) => Error::unavailable(message).code("PEER_FAILED"),
-            InferenceError::Failed(_) => Error::unavailable(message).code("INFERENCE_FAILED"),
+            InferenceError::Interrupted { .. } | InferenceError::Failed(_) => {
+                Error::unavailable(message).code("INFERENCE_FAILED")
+            }
             InferenceError::Unable { .. } => Error::invalid(message).code("MODEL_UNABLE"),
             InferenceError::Format(_) => Error::unavailable(message).code("FORMAT_NOT_KEPT"),
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::continuation::Prefix;
 use bizra_domain::inference::fit::{AnswerFit, ClaimedAnswer};
 use bizra_engine::files::Stamp;
 use bizra_engine::generate::GenerateLimits;
@@ -22,7 +23,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufRead
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-use crate::edge::process::{EngineProcess, Killer, LIFE_WAIT, Process};
+use crate::edge::process::{EngineProcess, Killer, LIFE_WAIT, Process, frozen};
 use crate::model_server::ServerAnswer;
 
 /// The longest time to the first piece of text, and from each to the next: the longest prompt that a model
@@ -162,23 +163,43 @@ impl BuiltInEngine {
         let now_ms = now.as_millisecond();
         let asked = serde_json::to_string(&Asked { request, limits: self.limits, answer, now_ms })
             .map_err(|error| ServerError::Unreadable(error.to_string()))?;
-        let connection = TcpStream::connect((Ipv4Addr::LOCALHOST, self.started.port));
-        let connection = connection.await.map_err(fail)?;
+        let address = EngineAddress { port: self.started.port, key: self.key.clone() };
+        let connection = address.connect().await.map_err(fail)?;
         let mut answer = BuiltInAnswer {
-            connection: Some(BufReader::new(connection)),
+            connection: Some(connection),
+            address: address.clone(),
             killer: self.process.killer(),
             has_begun: false,
         };
         let life = async {
-            let connection = answer.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?;
-            connection.write_all(format!("{}{asked}\n", self.key).as_bytes()).await?;
-            connection.read_u8().await
+            address
+                .send(answer.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?, &asked)
+                .await
         };
         match timeout(LIFE_WAIT, life).await {
-            Ok(Ok(_)) => Ok(answer),
+            Ok(Ok(())) => Ok(answer),
             Ok(Err(error)) => Err(fail(error)),
             Err(_) => Err(ServerError::Silent(LIFE_WAIT)),
         }
+    }
+}
+
+/// The loopback port of an engine, and the key that it asks for.
+#[derive(Clone, Debug)]
+struct EngineAddress {
+    port: u16,
+    key: String,
+}
+
+impl EngineAddress {
+    async fn connect(&self) -> io::Result<BufReader<TcpStream>> {
+        TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await.map(BufReader::new)
+    }
+
+    /// Sends a line, and waits until the engine acknowledges it.
+    async fn send(&self, connection: &mut BufReader<TcpStream>, line: &str) -> io::Result<()> {
+        connection.write_all(format!("{}{line}\n", self.key).as_bytes()).await?;
+        connection.read_u8().await.map(drop)
     }
 }
 
@@ -189,6 +210,11 @@ impl EngineProcess for BuiltInEngine {
 
     fn build(&self) -> &str {
         &self.started.build
+    }
+
+    fn can_prefill(&self, request: &InferenceRequest, prefix: &Prefix) -> bool {
+        // It leaves reasoning in the text, so it does not know how to put it back.
+        request.logprobs.is_none() && prefix.thoughts.is_empty()
     }
 
     fn begin<'e>(
@@ -205,6 +231,7 @@ impl EngineProcess for BuiltInEngine {
 pub struct BuiltInAnswer {
     /// `None` when the answer has ended.
     connection: Option<BufReader<TcpStream>>,
+    address: EngineAddress,
     killer: Killer,
     has_begun: bool,
 }
@@ -225,10 +252,17 @@ impl BuiltInAnswer {
     async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ServerError> {
         let broken = |reason: &str| ServerError::BrokenOff(reason.to_owned());
         let connection = self.connection.as_mut().ok_or_else(|| broken("nothing follows"))?;
-        let part = match timeout(SILENCE_MAX, read_line(connection)).await {
+        let address = &self.address;
+        let probe = || async { address.send(&mut address.connect().await?, "").await };
+        let part = tokio::select! {
+            biased;
+            part = timeout(SILENCE_MAX, read_line(connection)) => part.map_err(|_| SILENCE_MAX),
+            () = frozen(probe) => Err(LIFE_WAIT),
+        };
+        let part = match part {
             Ok(part) => part.unwrap_or_else(|error| Err(broken(&error.to_string()))),
-            Err(_) if self.has_begun => Err(ServerError::Stalled(SILENCE_MAX)),
-            Err(_) => Err(ServerError::Silent(SILENCE_MAX)),
+            Err(wait) if self.has_begun => Err(ServerError::Stalled(wait)),
+            Err(wait) => Err(ServerError::Silent(wait)),
         };
         self.has_begun = true;
         part

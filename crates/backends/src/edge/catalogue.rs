@@ -90,6 +90,11 @@ impl LocalModels {
         Self { encoder: folder, ..self }
     }
 
+    /// Forgets which headers could not be read, since the cause may have passed.
+    pub fn forget_errors(&self) {
+        self.read.lock().unwrap_or_else(PoisonError::into_inner).retain(|_, peek| peek.is_ok());
+    }
+
     /// The state of the folders of models and engines: another one when a file has come or gone.
     pub fn folders(&self) -> Option<Stamp> {
         let data_dir = self.data_dir.as_ref()?;

@@ -17,15 +17,16 @@ use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use bizra_config::{EdgeConfig, Engine, KvCacheType, Speculation};
-use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::continuation::Prefix;
 use bizra_domain::inference::conversation::{ChatTurn, Form, Role, plain_text};
 use bizra_domain::inference::kv_cache::{KvScheduler, SequenceRequest};
 use bizra_domain::inference::schema::simplify;
 use bizra_domain::inference::task::Task;
 use bizra_domain::inference::tools::{AnswerFormat, move_references};
 use bizra_domain::inference::{
-    InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT,
-    estimate,
+    FinishReason, InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT,
+    TOP_P_DEFAULT, estimate,
 };
 use bizra_engine::chat_template::{arrangements, is_complete};
 use bizra_engine::program::control_tokens;
@@ -40,10 +41,10 @@ use serde_json::{Map, Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::edge::llama_server::sequence::{Scheduler, Sequence};
-use crate::edge::process::{EngineProcess, LIFE_WAIT, Process};
+use crate::edge::process::{self, EngineProcess, LIFE_WAIT, Process};
 use crate::model_server::ServerAnswer;
 use crate::models::engine::installed;
-use crate::openai::chat::{ExpectedAnswer, body, message};
+use crate::openai::chat::{ExpectedAnswer, body, message, prefill_reasoning};
 use crate::openai::{OpenAiServer, OpenAiStream};
 use crate::upstream::{Access, ServerWaits};
 
@@ -58,9 +59,6 @@ const QUERY_WAIT: Duration = Duration::from_secs(30);
 
 /// Pause between looks whether it has loaded.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
-
-/// A server that is silent for so long is asked whether it lives.
-const LIFE_PAUSE: Duration = Duration::from_millis(500);
 
 /// Tokens of a prompt that are read before the server looks whether anybody still waits for the answer; it computes
 /// no more than these at once anyway.
@@ -379,8 +377,17 @@ impl LlamaServer {
                 async { Ok(OpenAiStream::Whole(vec![AnswerPart::End(self.compute(task).await?)])) };
             return sequence.run(computed, 1).await;
         }
-        let (form, mut body, expected) = self.prepare(request, now).await?;
-        let token_ids = self.tokenize(form, &body).await?;
+        let prefix_tokens = match &request.prefix {
+            Some(prefix) => self.count(&format!("{}{}", prefix.thoughts, prefix.text)).await?,
+            None => 0,
+        };
+        if prefix_tokens > 0 && prefix_tokens >= request.max_tokens {
+            // The server would generate a token even if it is asked for none.
+            let end = AnswerPart::End(AnswerEnd::new(FinishReason::Length));
+            return sequence.run(async { Ok(OpenAiStream::Whole(vec![end])) }, 1).await;
+        }
+        let (form, mut body, expected) = self.prepare(request, prefix_tokens, now).await?;
+        let token_ids = self.tokenize(form, &body, request.prefix.as_deref()).await?;
         let context = self.scheduler.borrow().capacity();
         // Or it would wait for an empty cache, and hold up others, only to be refused.
         if token_ids.len() >= context {
@@ -394,14 +401,15 @@ impl LlamaServer {
             cache_salt: request.cache_salt.clone(),
             token_ids,
             prompt_tokens: text_tokens + images * IMAGE_TOKENS,
-            max_tokens: request.max_tokens,
-            is_preemptible: !request.is_streamed || request.is_continuable() || expected.is_call,
+            max_tokens: request.max_tokens - prefix_tokens,
+            is_preemptible: !request.is_streamed || request.is_plain_text() || expected.is_call,
         });
         let assignment = assignment.await?;
         body.insert("id_slot".to_owned(), assignment.slot.into());
         body.insert("cache_prompt".to_owned(), assignment.may_reuse_cache.into());
         // A part for each token and for each batch of the prompt, at most.
-        sequence.run(self.server.ask("", form, body, expected), 2 * context).await
+        let answer = sequence.run(self.server.ask("", form, body, expected), 2 * context).await?;
+        Ok(answer.after_prefix(prefix_tokens))
     }
 
     /// Token ids of the prompt in `body`, without images. Empty if the server refuses: the request itself then gets the
@@ -410,6 +418,7 @@ impl LlamaServer {
         &self,
         form: Form,
         body: &Map<String, Value>,
+        prefix: Option<&Prefix>,
     ) -> Result<Vec<u32>, ServerError> {
         let tokens = async {
             let prompt = match form {
@@ -418,12 +427,21 @@ impl LlamaServer {
                 }
                 _ => json!(body.get("prompt")),
             };
+            if let Some(prefix) = prefix {
+                prefix.check_rendered(
+                    prompt.as_str().map(|it| it.replace(WORD_JOINER, "")).as_deref(),
+                )?;
+            }
             let asked = json!({ "content": prompt, "add_special": true });
             Ok(self.server.call("tokenize", Some(&asked)).await?["tokens"].take())
         };
         match tokens.await {
             Ok(tokens) => Ok(serde_json::from_value(tokens).unwrap_or_default()),
-            Err(error @ (ServerError::Unreachable(_) | ServerError::Silent(_))) => Err(error),
+            Err(
+                error @ (ServerError::Unreachable(_)
+                | ServerError::Silent(_)
+                | ServerError::CannotContinue(_)),
+            ) => Err(error),
             Err(_) => Ok(Vec::new()),
         }
     }
@@ -432,6 +450,7 @@ impl LlamaServer {
     async fn prepare(
         &self,
         request: &InferenceRequest,
+        prefix_tokens: usize,
         now: Timestamp,
     ) -> Result<(Form, Map<String, Value>, ExpectedAnswer), ServerError> {
         let sampling = &request.sampling;
@@ -455,6 +474,12 @@ impl LlamaServer {
             request.prompt = self.control.broken(&text).unwrap_or(text);
             request.form = Form::Completion;
         }
+        if let Some(prefix) = &mut request.prefix
+            && let Some(broken) = self.control.broken(&prefix.text)
+        {
+            prefix.text = broken;
+        }
+        let mut request = request.prefilled(prefix_tokens);
         if let Some(AnswerFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
             if schema.to_string().contains(r##""$ref":"#""##) {
                 move_references(schema, "#/$defs/all");
@@ -483,6 +508,7 @@ impl LlamaServer {
         }
         body.insert("chat_template_kwargs".to_owned(), told);
         self.arrange(&request, &mut body).await?;
+        prefill_reasoning(&request, &mut body);
         for texts in ["messages", "tools"] {
             body.get_mut(texts).into_iter().for_each(|texts| self.control.break_in(texts));
         }
@@ -531,6 +557,13 @@ impl EngineProcess for LlamaServer {
         &self.build
     }
 
+    fn can_prefill(&self, request: &InferenceRequest, _: &Prefix) -> bool {
+        // Only the chat parser advances a schema over the prefill; any other grammar starts over.
+        let is_chat = request.form == Form::Chat && self.has_template;
+        let is_grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
+        request.is_plain_text() || is_chat && !is_grammar && request.logprobs.is_none()
+    }
+
     fn begin<'e>(
         &'e self,
         request: &'e InferenceRequest,
@@ -543,14 +576,9 @@ impl EngineProcess for LlamaServer {
     }
 }
 
-/// Ends when a server does not tell its health. Silence alone may be a long prompt, also of another request.
+/// Resolves when a server does not answer its health check.
 async fn frozen(server: &OpenAiServer) {
-    loop {
-        sleep(LIFE_PAUSE).await;
-        if timeout(LIFE_WAIT, Box::pin(server.call("health", None))).await.is_err() {
-            return;
-        }
-    }
+    process::frozen(|| server.call("health", None)).await;
 }
 
 /// Whether instructions come first or never, and then user and assistant take turns, with the results of tools

@@ -10,17 +10,21 @@ use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{AnswerPart, ServerError};
+use bizra_domain::inference::continuation::Prefix;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::model_server::ServerAnswer;
 
 /// The longest that an engine may take to say that it lives, however much it computes.
 pub(super) const LIFE_WAIT: Duration = Duration::from_secs(10);
+
+/// An engine that is silent for so long is asked whether it lives.
+const LIFE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The longest that an engine may take to leave work that nobody waits for: a batch of the prompt.
 const LEAVE_WAIT: Duration = Duration::from_secs(60);
@@ -35,6 +39,9 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
 
     /// The program and its build, for proofs.
     fn build(&self) -> &str;
+
+    /// Whether it can continue the answer to `request` from `prefix` without generating that again.
+    fn can_prefill(&self, request: &InferenceRequest, prefix: &Prefix) -> bool;
 
     /// Begins to answer as of `now`, which some chat templates tell. Fails with [`ServerError::Rejected`] when the chat template refuses the
     /// conversation, with [`ServerError::TooLong`] when the prompt leaves no room, and otherwise when the
@@ -60,8 +67,19 @@ pub async fn answer_text(
     loop {
         match answer.next().await? {
             AnswerPart::Text(piece) => text.push_str(&piece),
-            AnswerPart::Prompt(_) | AnswerPart::Thought(_) | AnswerPart::CallToken => {}
             AnswerPart::End(_) => return Ok(text),
+            _ => {}
+        }
+    }
+}
+
+/// Resolves when an engine does not answer `probe` in [`LIFE_WAIT`]. Silence alone may be a long prompt, also of
+/// another request.
+pub(super) async fn frozen<F: Future>(probe: impl Fn() -> F) {
+    loop {
+        sleep(LIFE_PAUSE).await;
+        if timeout(LIFE_WAIT, Box::pin(probe())).await.is_err() {
+            return;
         }
     }
 }

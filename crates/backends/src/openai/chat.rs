@@ -263,13 +263,19 @@ fn too_long() -> ServerError {
     ServerError::Unreadable(format!("an answer with more than {TEXT_BYTES_MAX} bytes"))
 }
 
+/// Bytes of a prefill up to which one token may spell the same, as `1` after `1`.
+const TOKEN_BYTES: usize = 4;
+
 /// The first text of an answer without the beginning that was given, which then is forgotten.
 fn without(begun: &mut String, text: String) -> String {
     if text.is_empty() || begun.is_empty() {
         return text;
     }
     let begun = std::mem::take(begun);
-    text.strip_prefix(begun.trim_end()).map(str::to_owned).unwrap_or(text)
+    let rest = text.strip_prefix(begun.trim_end());
+    rest.filter(|rest| !rest.is_empty() || begun.len() > TOKEN_BYTES)
+        .map(str::to_owned)
+        .unwrap_or(text)
 }
 
 /// A whole answer in one body, as its thoughts, its text and its end.
@@ -382,6 +388,16 @@ pub(crate) fn message(said: Message<'_>) -> Value {
         }
     }
     message
+}
+
+/// Gives llama.cpp the reasoning of the request's prefix, which it continues unless text follows.
+pub(crate) fn prefill_reasoning(request: &InferenceRequest, body: &mut Map<String, Value>) {
+    let last = body.get_mut("messages").and_then(Value::as_array_mut).and_then(|it| it.last_mut());
+    if let (Some(last), Some(prefix)) =
+        (last, request.prefix.as_ref().filter(|it| !it.thoughts.is_empty()))
+    {
+        last["reasoning_content"] = prefix.thoughts.as_str().into();
+    }
 }
 
 /// A tool as servers read it, Ollama's too.

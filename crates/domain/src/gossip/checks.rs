@@ -100,7 +100,8 @@ impl CheckRecord {
         if self.counted.len() > COUNTED_MAX {
             self.counted.remove(0);
         }
-        self.evidence = (envelope.len() <= EVIDENCE_BYTES_MAX).then(|| envelope.to_owned());
+        self.evidence =
+            (1..=EVIDENCE_BYTES_MAX).contains(&envelope.len()).then(|| envelope.to_owned());
     }
 }
 

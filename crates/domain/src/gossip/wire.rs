@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::gossip::roster::{Member, MemberCard};
+use crate::inference::continuation::Producer;
 use crate::inference::conversation::Form;
 use crate::inference::request::RawRequest;
 use crate::inference::task::Vector;
@@ -22,6 +23,9 @@ pub const MEMBERSHIP: &str = "/bizra/membership/1";
 
 /// Name of the protocol by which a node answers prompts of another one: a request, then its answer in pieces.
 pub const WORK: &str = "/bizra/work/1";
+
+/// Time between two heartbeats of a node that answers another.
+pub const WORK_HEARTBEAT: Duration = Duration::from_millis(250);
 
 /// Name of the protocol by which a node copies a model from another one: a [`CopyRequest`], then [`CopyPiece`]s.
 pub const COPY: &str = "/bizra/copy/1";
@@ -181,6 +185,10 @@ pub struct WorkRequest {
     pub wait_ms: u64,
     /// Whether the text is wanted as it comes.
     pub is_streamed: bool,
+    /// Whether the asker reads [`WorkPiece::Producer`], [`WorkPiece::Thought`] and [`WorkPiece::Heartbeat`]; earlier
+    /// versions fail on them.
+    #[serde(default)]
+    pub can_continue: bool,
 }
 
 /// A piece of an answer.
@@ -189,6 +197,12 @@ pub struct WorkRequest {
 pub enum WorkPiece {
     /// The next piece of text. Empty as a sign of progress while the model reads, reasons or writes a tool call.
     Text(String),
+    /// The next piece of reasoning.
+    Thought(String),
+    /// The model that produces the following pieces.
+    Producer(Producer),
+    /// Sent every [`WORK_HEARTBEAT`], whether or not the model makes progress.
+    Heartbeat,
     /// The next results of a task, which the proof names by their digest.
     Vectors(Vec<Vector>),
     /// The end: the proof, which has the whole answer in it.
@@ -295,6 +309,7 @@ impl From<InferenceError> for WorkFailure {
             InferenceError::Cancelled
             | InferenceError::Format(_)
             | InferenceError::PeerFailed(_)
+            | InferenceError::Interrupted { .. }
             | InferenceError::Failed(_) => Self::Failed { reason },
         }
     }

@@ -44,6 +44,9 @@ pub enum ServerError {
     /// The request was stopped because the KV cache is full. It can be resumed.
     #[error("has no room left in its KV cache")]
     Preempted,
+    /// An interrupted answer cannot be continued here, for this reason.
+    #[error("{0}")]
+    CannotContinue(String),
     /// The server blames the request.
     #[error("answered: {reason}")]
     Rejected {
@@ -68,6 +71,8 @@ pub enum ServerError {
 pub enum AnswerPart {
     /// The tokens of the prompt, before anything else and as often as the server counts them.
     Prompt(usize),
+    /// The tokens of the request's prefix, as the engine counts them. They are among those of the prompt.
+    Prefix(usize),
     /// Reasoning, not empty.
     Thought(String),
     /// Text, not empty.

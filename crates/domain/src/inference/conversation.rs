@@ -261,29 +261,6 @@ impl InferenceRequest {
         system.into_iter().chain(history).chain([prompt])
     }
 
-    /// Whether a partial answer can be continued from its text. A grammar would start over, and log probabilities
-    /// arrive only at the end.
-    pub fn is_continuable(&self) -> bool {
-        let is_text = self.form != Form::Decision && !self.form.is_task();
-        self.format.is_none() && self.logprobs.is_none() && is_text
-    }
-
-    /// The request whose answer continues `text`, the beginning of the answer to this one. `None` if there is text and
-    /// the request is not [continuable](Self::is_continuable).
-    pub fn continued(&self, text: &str) -> Option<Self> {
-        let mut next = self.clone();
-        if text.is_empty() {
-            return Some(next);
-        }
-        if self.form == Form::Chat && self.prompt_role != Role::Assistant {
-            next.history.extend(self.messages().last().map(ChatTurn::from));
-            (next.prompt, next.prompt_role) = (String::new(), Role::Assistant);
-            (next.call_id, next.images) = (None, Vec::new());
-        }
-        next.prompt.push_str(text);
-        self.is_continuable().then_some(next)
-    }
-
     /// Whether the model is shown pictures.
     pub fn has_images(&self) -> bool {
         self.messages().any(|message| !message.images.is_empty())

@@ -31,7 +31,7 @@ impl fmt::Display for WaitStage {
 }
 
 /// The fields of a request that ask for what not every backend can do.
-pub const ABILITIES: [&str; 9] = [
+pub const ABILITIES: [&str; 10] = [
     "images",
     "tools",
     "tool_choice",
@@ -41,6 +41,7 @@ pub const ABILITIES: [&str; 9] = [
     "grammar",
     "questions",
     "suffix",
+    "prefix",
 ];
 
 /// Why a backend gave no answer.
@@ -124,7 +125,10 @@ pub enum BackendError {
         /// What became of it.
         reason: String,
     },
-    /// It is another machine, whose answer ended in the middle or is not believed; says which and why.
+    /// It is another machine, which left in the middle of its answer; says which and how.
+    #[error("{0}")]
+    PeerLeft(String),
+    /// It is another machine, whose answer is not believed; says which and why.
     #[error("{0}")]
     PeerFailed(String),
     /// It failed while generating.
@@ -164,6 +168,7 @@ impl BackendError {
             | Self::TooLong { .. }
             | Self::Rejected { .. }
             | Self::BrokenOff { .. }
+            | Self::PeerLeft(_)
             | Self::PeerFailed(_)
             | Self::Failed { .. } => "failed",
         }
@@ -176,6 +181,7 @@ impl BackendError {
         match self {
             Self::Unreachable(_)
             | Self::BrokenOff { .. }
+            | Self::PeerLeft(_)
             | Self::PeerFailed(_)
             | Self::Failed { .. } => Blame::Fails,
             Self::Timeout { stage: WaitStage::FirstToken | WaitStage::BetweenTokens, .. } => {
@@ -283,6 +289,14 @@ pub enum InferenceError {
     /// Another machine failed in the middle of its answer, and no other could take over; says which and why.
     #[error("{0}")]
     PeerFailed(String),
+    /// A stream was interrupted in mid-answer, and could not be continued.
+    #[error("the answer broke off and was not continued: {reason}; ask again")]
+    Interrupted {
+        /// The reason why it was not continued, which any caller may read.
+        reason: String,
+        /// The failure that interrupted it, for the log.
+        cause: String,
+    },
     /// A backend failed and no other could take over.
     #[error("{0}")]
     Failed(String),

@@ -39,6 +39,11 @@ pub fn prompt_tokens(request: &InferenceRequest) -> usize {
         + request.suffix.as_deref().map_or(0, text_tokens)
 }
 
+/// Tokens of the request's prefix, which are not among [`prompt_tokens`].
+pub fn prefix_tokens(request: &InferenceRequest) -> usize {
+    request.prefix.as_ref().map_or(0, |it| text_tokens(&it.text) + text_tokens(&it.thoughts))
+}
+
 /// Tokens that a model with a context of `context` tokens reads of a task. The query is read again with each input.
 pub fn task_tokens(task: &Task, context: usize) -> usize {
     let each = MESSAGE_TOKENS + task.query.as_deref().map_or(0, text_tokens);
@@ -95,6 +100,7 @@ pub fn prompt_tokens_max(request: &InferenceRequest) -> usize {
             .chain(calls)
             .chain(tools)
             .chain(request.suffix.as_ref().map(String::len))
+            .chain(request.prefix.as_ref().map(|it| it.text.len() + it.thoughts.len()))
             .sum::<usize>()
 }
 

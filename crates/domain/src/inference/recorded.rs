@@ -24,6 +24,8 @@ pub struct RecordedAnswer {
     pub engine: Option<String>,
     /// The text.
     pub text: String,
+    /// Byte offsets in the text at which the answer was continued, in order.
+    pub seams: Vec<usize>,
     prompt_hash: String,
     system_hash: Option<String>,
     history_hash: Option<String>,
@@ -55,7 +57,7 @@ pub enum RecordedError {
     #[error("it is no proof of an answer: {0} is missing or wrong")]
     NotAnAnswer(&'static str),
     /// Another program computed it.
-    #[error("tier {0} answered; only what this engine computed (tier Edge) can be computed again")]
+    #[error("tier {0} answered; only what the engine of a node computed can be computed again")]
     NotHere(String),
     /// Its tokens were drawn at random.
     #[error("temperature is {0} and no seed is recorded, so that another text would come")]
@@ -86,7 +88,7 @@ impl RecordedAnswer {
     /// The same, also of one whose tokens were drawn at random: it can be checked, and not computed again.
     ///
     /// # Errors
-    /// When it is not of an answer of the edge tier.
+    /// When no engine of a node computed it, or it depends on more than texts.
     pub fn read_any(payload: &Value) -> Result<Self, RecordedError> {
         let text = |key: &'static str| {
             let text = payload[key].as_str().map(str::to_owned);
@@ -96,13 +98,17 @@ impl RecordedAnswer {
             return Err(RecordedError::NotAnAnswer("type"));
         }
         let tier = text("tier")?;
-        if tier != "Edge" {
+        // A member's own engines name a model by its BLAKE3 digest, too.
+        if tier != "Edge"
+            && !(tier == "Pool" && text("model_digest").is_ok_and(|it| it.starts_with("blake3:")))
+        {
             return Err(RecordedError::NotHere(tier));
         }
         for (key, what) in [
             ("tools_hash", "tools"),
             ("format_hash", "a response format"),
             ("image_hashes", "pictures"),
+            ("prefix_hash", "the beginning of its answer"),
         ] {
             if payload.get(key).is_some() {
                 return Err(RecordedError::Given(what));
@@ -148,7 +154,20 @@ impl RecordedAnswer {
         let top = asked["top_logprobs"].as_u64().and_then(|count| count.try_into().ok());
         let has_prompt = asked["prompt_logprobs"] == true;
         let effort = asked["reasoning_effort"].as_str();
+        let sizes = payload["parts"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|it| it["text_bytes"].as_u64());
+        let mut seams: Vec<usize> = sizes
+            .scan(0_usize, |end, bytes| {
+                *end = end.saturating_add(usize::try_from(bytes).ok()?);
+                Some(*end)
+            })
+            .collect();
+        seams.pop();
         Ok(Self {
+            seams,
             model_digest: text("model_digest")?,
             engine: payload["engine"].as_str().map(str::to_owned),
             text: text("text")?,
@@ -218,6 +237,7 @@ impl RecordedAnswer {
             model: None,
             is_from_peer: false,
             suffix: None,
+            prefix: None,
             load: LoadOptions::default(),
             cache_salt: None,
             is_streamed: false,

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
+use crate::inference::continuation::Prefix;
 use crate::inference::conversation::{ChatTurn, Conversation, Form, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsUse, TOP_LOGPROBS_MAX};
@@ -74,6 +75,9 @@ pub struct RawRequest {
     /// The text after the gap of [`Form::Infill`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suffix: Option<String>,
+    /// The beginning of an interrupted answer, which a member is to continue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix: Option<Prefix>,
     /// Wishes for how the model is run.
     #[serde(skip)]
     pub load: LoadOptions,
@@ -335,7 +339,9 @@ impl RawRequest {
         let others =
             [Some(&self.prompt), self.system.as_ref(), suffix.as_ref()].into_iter().flatten();
         let others: usize = others.map(|text| text.chars().count()).sum();
-        let history: usize = self.history.iter().map(ChatTurn::chars).sum();
+        let prefix =
+            self.prefix.iter().flat_map(|it| it.text.chars().chain(it.thoughts.chars())).count();
+        let history = self.history.iter().map(ChatTurn::chars).sum::<usize>() + prefix;
         let told = tools.as_ref().map_or(0, |tools| tools.text().chars().count());
         let (chars, chars_max) = (others + history + told, limits.prompt_chars_max);
         // The inputs of a task are read one by one; the size of the body limits their sum.
@@ -395,6 +401,7 @@ impl RawRequest {
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(model).transpose()?,
             suffix,
+            prefix: self.prefix.filter(|it| !it.is_empty()).map(Box::new),
             load: self.load,
             is_from_peer: false,
             cache_salt: None,
@@ -438,6 +445,7 @@ impl From<&InferenceRequest> for RawRequest {
         Self {
             prompt: request.prompt.clone(),
             suffix: request.suffix.clone(),
+            prefix: request.prefix.as_deref().cloned(),
             load: LoadOptions::default(),
             prompt_role: request.prompt_role,
             call_id: request.call_id.clone(),

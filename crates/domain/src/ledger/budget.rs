@@ -140,6 +140,11 @@ impl Budgets {
         Self { member_terms, ..self }
     }
 
+    /// Takes the keys of `stored` in place of its own. Spending stays, since running requests are part of it.
+    pub fn replace_keys(&mut self, stored: Self) {
+        (self.keys, self.holders) = (stored.keys, stored.holders);
+    }
+
     /// Every key.
     pub fn keys(&self) -> impl Iterator<Item = &AccessKey> {
         self.keys.values()

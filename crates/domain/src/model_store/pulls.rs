@@ -45,7 +45,8 @@ impl PullState {
         }
     }
 
-    fn is_open(self) -> bool {
+    /// Whether the pull has yet to end.
+    pub fn is_open(self) -> bool {
         matches!(self, Self::Queued | Self::Running)
     }
 }

@@ -62,6 +62,8 @@ impl Writer {
     /// Rewrites the file and clears the write-ahead log. Meanwhile new envelopes go to that log.
     pub(super) fn rewrite(&mut self, jobs: &Receiver<WriteJob>) -> Result<(), StoreError> {
         let Some(dir) = self.medium.data_dir.clone() else { return Ok(()) };
+        // It takes as long as the file is large, which is no sign of a bad disk.
+        self.set_writing(None);
         let began = Instant::now();
         self.rewrite_at = began + RETRY_PAUSE;
         self.broken.clone().map_or(Ok(()), Err)?;

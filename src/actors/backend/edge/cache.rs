@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_backends::edge::built_in::BuiltInEngine;
@@ -21,7 +22,9 @@ use bizra_engine::demo::{DEMO_NAME, DEMO_NOTE};
 use bizra_engine::files::Stamp;
 use bizra_engine::model::{KnownDigest, ModelSource, digest};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::actor::{ChildProcesses, run_blocking};
@@ -47,21 +50,64 @@ const PROBE_PAUSE: Duration = Duration::from_secs(60);
 /// Time limit for timing one engine, its start included.
 const TIMING_WAIT: Duration = Duration::from_secs(120);
 
-/// Models, in memory and not. Outlives the actor.
+/// Time after a restart until the default model is loaded again. Interrupted requests load their own first.
+const RELOAD_PAUSE: Duration = Duration::from_secs(1);
+
+/// Settings, and facts about files by their stamps. All incarnations share them: reading headers, listing GPUs and
+/// hashing weights again would more than double the pause of a restart. Failures are forgotten at each start.
 #[derive(Debug)]
-pub(super) struct ModelCache {
+pub(super) struct ModelFiles {
     catalogue: LocalModels,
     data_dir: Option<PathBuf>,
-    pub(super) settings: EdgeSettings,
+    settings: EdgeSettings,
     /// llama.cpp as it was last found. Held while it lists its GPUs.
     server: Mutex<Option<ProbedServer>>,
-    /// Requests that compute at once, and a permit for each. Grows when llama.cpp is installed.
+    /// Requests that compute at once. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
+    digests: Mutex<BTreeMap<Stamp, KnownDigest>>,
+    speeds: Mutex<EngineSpeeds>,
+    was_opened: AtomicBool,
+}
+
+impl ModelFiles {
+    /// The models of `catalogue`. Measurements and the installed llama.cpp are in `data_dir`.
+    pub(super) fn new(
+        catalogue: LocalModels,
+        data_dir: Option<PathBuf>,
+        settings: EdgeSettings,
+    ) -> Self {
+        let server = LlamaServerSettings::from_config(
+            &settings.config,
+            &data_dir.clone().unwrap_or_default(),
+        );
+        Self {
+            catalogue,
+            server: Mutex::default(),
+            parallel: watch::Sender::new(settings.parallel(server.as_ref())),
+            digests: Mutex::default(),
+            speeds: Mutex::new(data_dir.as_deref().map(EngineSpeeds::read).unwrap_or_default()),
+            was_opened: AtomicBool::new(false),
+            data_dir,
+            settings,
+        }
+    }
+}
+
+/// The models of one incarnation, in memory and not.
+#[derive(Debug)]
+pub(super) struct ModelCache {
+    files: Arc<ModelFiles>,
+    /// Permits for requests that generate, as many as `parallel`.
     pub(super) places: Semaphore,
+    parallel: AtomicUsize,
+    /// Permits for requests that embed or rerank.
+    pub(super) task_places: Semaphore,
+    /// Cancelled when the incarnation ends.
+    ended: CancellationToken,
     /// Held while the engines of a model are timed.
     timing: tokio::sync::Mutex<()>,
     state: Mutex<CacheState>,
-    pub(super) events: OnceLock<Events>,
+    events: Option<Events>,
     /// A use or a load has ended, or an idle time has changed.
     freed: Notify,
     /// Held while room is waited for, so that who came first is served first.
@@ -90,8 +136,6 @@ struct CacheState {
     holds: BTreeMap<ModelKey, Hold>,
     /// When and why models could not be loaded the last time, until they are.
     broken: BTreeMap<ModelKey, (Instant, String)>,
-    digests: BTreeMap<Stamp, KnownDigest>,
-    speeds: EngineSpeeds,
     /// Of each resident model: the end of its last use, and how long it stays after that.
     idle: BTreeMap<ModelKey, (Instant, KeepAlive)>,
 }
@@ -186,52 +230,80 @@ impl Drop for ModelUse {
 }
 
 impl ModelCache {
-    /// The models of `catalogue`. Measurements and the installed llama.cpp are in `data_dir`.
-    pub(super) fn new(
-        catalogue: LocalModels,
-        data_dir: Option<PathBuf>,
-        settings: EdgeSettings,
-    ) -> Self {
+    /// An empty cache, which preloads the default model and unloads idle ones until it is closed.
+    pub(super) fn open(files: Arc<ModelFiles>, events: Option<Events>) -> Arc<Self> {
+        files.catalogue.forget_errors();
         let state = CacheState {
             seen: Arc::from([]),
             seen_at: None,
             folder: None,
-            residents: Residents::new(settings.ram_bytes),
+            residents: Residents::new(files.settings.ram_bytes),
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
             holds: BTreeMap::new(),
             broken: BTreeMap::new(),
-            digests: BTreeMap::new(),
-            speeds: data_dir.as_deref().map(EngineSpeeds::read).unwrap_or_default(),
             idle: BTreeMap::new(),
         };
-        let server = LlamaServerSettings::from_config(
-            &settings.config,
-            &data_dir.clone().unwrap_or_default(),
-        );
-        let parallel = settings.parallel(server.as_ref());
-        Self {
-            catalogue,
-            timing: tokio::sync::Mutex::default(),
-            data_dir,
-            settings,
-            server: Mutex::default(),
-            parallel: watch::Sender::new(parallel),
+        let parallel = *files.parallel.borrow();
+        let cache = Arc::new(Self {
+            files,
             places: Semaphore::new(parallel),
+            parallel: AtomicUsize::new(parallel),
+            task_places: Semaphore::new(parallel),
+            ended: CancellationToken::new(),
+            timing: tokio::sync::Mutex::default(),
             state: Mutex::new(state),
-            events: OnceLock::new(),
+            events,
             freed: Notify::new(),
             admission_order: tokio::sync::Mutex::default(),
+        });
+        cache.spawn(Arc::clone(&cache).preload());
+        cache.spawn(Arc::clone(&cache).unload_idle());
+        cache
+    }
+
+    /// Ends the engines and the work of the cache.
+    pub(super) fn close(&self) {
+        self.ended.cancel();
+        // At once, and not when the last lease is dropped: the next incarnation needs their memory.
+        let mut state = self.state();
+        state.histories.clear();
+        for load in std::mem::take(&mut state.loads).into_values() {
+            if let Load::Ready(model) = &*load.borrow() {
+                model.engine.process().kill("its actor ended");
+            }
         }
+    }
+
+    /// Runs `work` until the cache is closed.
+    fn spawn<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<Option<T>> {
+        tokio::spawn(self.ended.clone().run_until_cancelled_owned(work))
+    }
+
+    /// Awaits `work`, and never returns if the cache was closed meanwhile: that is what made it fail, and the caller gets its
+    /// answer from the next incarnation.
+    pub(super) async fn unless_closed<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
+        let outcome = work.await;
+        if self.ended.is_cancelled() {
+            return std::future::pending().await;
+        }
+        outcome
+    }
+
+    pub(super) fn settings(&self) -> &EdgeSettings {
+        &self.files.settings
     }
 
     /// Finds llama.cpp, and asks a new one for its GPUs. Blocks meanwhile.
     fn find_server(&self) -> Option<Arc<LlamaServerSettings>> {
         let found = LlamaServerSettings::from_config(
-            &self.settings.config,
-            &self.data_dir.clone().unwrap_or_default(),
+            &self.settings().config,
+            &self.files.data_dir.clone().unwrap_or_default(),
         )?;
-        let mut known = self.server.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.files.server);
         known.take_if(|it| {
             it.configured != found || it.retry_at.is_some_and(|at| at < Instant::now())
         });
@@ -239,11 +311,9 @@ impl ModelCache {
             let probed = engine::gpu_bytes(&found.program);
             let gpu_bytes = probed.unwrap_or(0);
             info!(actor = NAME, program = %found.program.display(), gpu_bytes, "llama.cpp found");
-            self.parallel.send_if_modified(|parallel| {
-                let more = found.parallel.saturating_sub(*parallel);
-                self.places.add_permits(more);
-                *parallel += more;
-                more > 0
+            self.files.parallel.send_if_modified(|parallel| {
+                let before = std::mem::replace(parallel, found.parallel.max(*parallel));
+                before != *parallel
             });
             ProbedServer {
                 configured: found.clone(),
@@ -251,29 +321,31 @@ impl ModelCache {
                 retry_at: probed.is_none().then(|| Instant::now() + PROBE_PAUSE),
             }
         });
+        let parallel = *self.files.parallel.borrow();
+        self.places
+            .add_permits(parallel.saturating_sub(self.parallel.swap(parallel, Ordering::Relaxed)));
         Some(Arc::clone(&server.with_gpus))
     }
 
     fn state(&self) -> MutexGuard<'_, CacheState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
-    /// Preloads the default model unless an engine runs, and gives those that were broken another try.
-    pub(super) fn open(self: &Arc<Self>) {
-        self.state().broken.clear();
-        let cache = Arc::clone(self);
-        tokio::spawn(async move {
-            for name in cache.settings.unmatched(&cache.look(LOOK_PAUSE).await) {
-                warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
-            }
-            match cache.find(None).await {
-                // A request came first. Loading the default now could evict the model that it asked for.
-                Ok(_) if cache.has_engine() => {}
-                // `load` logs its own failures.
-                Ok(seen) => _ = cache.keep_alive(seen, None).await,
-                Err(error) => warn!(actor = NAME, %error, "no model, the node serves without"),
-            }
-        });
+    /// Loads the default model unless an engine runs.
+    async fn preload(self: Arc<Self>) {
+        if self.files.was_opened.swap(true, Ordering::Relaxed) {
+            sleep(RELOAD_PAUSE).await;
+        }
+        for name in self.settings().unmatched(&self.look(LOOK_PAUSE).await) {
+            warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
+        }
+        match self.find(None).await {
+            // A request came first. Loading the default now could evict the model that it asked for.
+            Ok(_) if self.has_engine() => {}
+            // `load` logs its own failures.
+            Ok(seen) => _ = self.keep_alive(seen, None).await,
+            Err(error) => warn!(actor = NAME, %error, "no model, the node serves without"),
+        }
     }
 
     /// Whether any engine runs or is starting.
@@ -286,7 +358,7 @@ impl ModelCache {
     }
 
     /// Unloads models as their idle time runs out. Never returns.
-    pub(super) async fn unload_idle(self: Arc<Self>) {
+    async fn unload_idle(self: Arc<Self>) {
         loop {
             let mut changed = std::pin::pin!(self.freed.notified());
             changed.as_mut().enable();
@@ -368,7 +440,7 @@ impl ModelCache {
                 (Ok(_), Some(standing), _) => standing,
                 (Err(reason), ..) | (_, _, Some((_, reason))) => ModelState::Broken(reason.clone()),
                 (Ok(_), None, None) => {
-                    match state.residents.could_fit(self.settings.charged_bytes(seen)) {
+                    match state.residents.could_fit(self.settings().charged_bytes(seen)) {
                         Ok(()) => ModelState::OnDisk,
                         Err(error) => ModelState::Broken(too_large(seen, &error)),
                     }
@@ -426,7 +498,7 @@ impl ModelCache {
             else {
                 continue;
             };
-            let known = seen.stamp.and_then(|stamp| self.state().digests.get(&stamp).cloned());
+            let known = seen.stamp.and_then(|stamp| lock(&self.files.digests).get(&stamp).cloned());
             let has_name = seen.name == name || seen.aliases.iter().any(|alias| alias == name);
             if known.is_none() && !has_name {
                 continue;
@@ -436,7 +508,7 @@ impl ModelCache {
             let Ok(Ok(read)) = read.await else { continue };
             let is_wanted = read.digest == wanted;
             if let Some(stamp) = read.stamp {
-                self.state().digests.insert(stamp, read);
+                lock(&self.files.digests).insert(stamp, read);
             }
             if is_wanted {
                 return Some((seen.source.clone(), peek.weights_bytes));
@@ -500,7 +572,7 @@ impl ModelCache {
         {
             return Ok(watch::Sender::new(Load::Broken(reason.clone())).subscribe());
         }
-        let bytes = self.settings.charged_bytes(seen);
+        let bytes = self.settings().charged_bytes(seen);
         // A process that is gone is started again, in the same room.
         if let Some(load) = state.loads.get(key)
             && matches!(&*load.borrow(), Load::Ready(model) if model.engine.process().end().is_some())
@@ -512,7 +584,7 @@ impl ModelCache {
         state
             .idle
             .entry(key.clone())
-            .or_insert_with(|| (Instant::now(), self.settings.keep_alive(seen)));
+            .or_insert_with(|| (Instant::now(), self.settings().keep_alive(seen)));
         let (load, is_new) = match state.loads.get(key) {
             Some(load) => (load.subscribe(), false),
             None => {
@@ -522,7 +594,7 @@ impl ModelCache {
                 state
                     .histories
                     .entry(key.clone())
-                    .or_insert_with(|| EngineHistory::new(seen, self.events.get().cloned()))
+                    .or_insert_with(|| EngineHistory::new(seen, self.events.clone()))
                     .starts();
                 (receiver, true)
             }
@@ -535,7 +607,7 @@ impl ModelCache {
         drop(gone);
         if is_new {
             let (cache, key, seen) = (Arc::clone(self), key.clone(), seen.clone());
-            tokio::spawn(async move { cache.load(key, seen).await });
+            self.spawn(cache.load(key, seen));
         }
         Ok(load)
     }
@@ -552,9 +624,11 @@ impl ModelCache {
         let prompt_tokens = estimate::prompt_tokens(request);
         match request.logprobs {
             Some(wanted) if wanted.has_prompt && seen.server.is_some() => EngineRole::BuiltIn,
-            Some(_) if self.settings.speculation(seen) != Speculation::None => EngineRole::Logprobs,
+            Some(_) if self.settings().speculation(seen) != Speculation::None => {
+                EngineRole::Logprobs
+            }
             _ if needs_server
-                || !self.settings.fits_built_in(seen, prompt_tokens + request.max_tokens) =>
+                || !self.settings().fits_built_in(seen, prompt_tokens + request.max_tokens) =>
             {
                 EngineRole::Main
             }
@@ -566,25 +640,25 @@ impl ModelCache {
     /// The prompt length in tokens below which the built-in engine is faster than llama.cpp; 0 if it is no choice. The first
     /// call for a model on an idle node times both.
     async fn break_even(self: &Arc<Self>, seen: &FoundModel) -> usize {
-        if !self.settings.has_choice(seen) {
+        if !self.settings().has_choice(seen) {
             return 0;
         }
-        let known = self.state().speeds.get(seen);
+        let known = lock(&self.files.speeds).get(seen);
         if known.is_some() || self.is_computing() {
             return known.unwrap_or(0);
         }
         // A task, so that a caller who leaves does not make the next one start over.
-        tokio::spawn(Arc::clone(self).time_engines(seen.clone())).await.unwrap_or(0)
+        self.spawn(Arc::clone(self).time_engines(seen.clone())).await.ok().flatten().unwrap_or(0)
     }
 
     fn is_computing(&self) -> bool {
-        self.places.available_permits() < *self.parallel.borrow()
+        self.places.available_permits() < self.parallel.load(Ordering::Relaxed)
     }
 
     /// Measures [`Self::break_even`], and leaves the faster engine loaded.
     async fn time_engines(self: Arc<Self>, seen: FoundModel) -> usize {
         let _timing = self.timing.lock().await;
-        if let Some(tokens) = self.state().speeds.get(&seen) {
+        if let Some(tokens) = lock(&self.files.speeds).get(&seen) {
             return tokens;
         }
         let own = FoundModel { role: EngineRole::BuiltIn, ..seen.clone() };
@@ -599,14 +673,14 @@ impl ModelCache {
         let tokens = measured.unwrap_or(0);
         info!(actor = NAME, model = seen.name, ?built_in, ?llama_cpp, tokens, "engines timed");
         let slower = ModelKey::of(if tokens > 0 { &seen } else { &own });
+        lock(&self.files.speeds).insert(&seen, tokens);
         let mut state = self.state();
-        state.speeds.insert(&seen, tokens);
         let gone = state.residents.evict(|key| *key == slower);
         let _gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
         drop(state);
         // A failed or disturbed timing counts only until the node restarts.
         let is_sound = measured.is_some() && !was_computing && !is_computing;
-        if let Some(data_dir) = self.data_dir.as_ref().filter(|_| is_sound)
+        if let Some(data_dir) = self.files.data_dir.as_ref().filter(|_| is_sound)
             && let Err(error) = EngineSpeeds::store(data_dir, &seen, tokens)
         {
             warn!(actor = NAME, %error, "the timing of the engines was not stored");
@@ -617,7 +691,7 @@ impl ModelCache {
     /// Starts the engine of a model, and meanwhile reads the digest and compares it with that of the installation.
     async fn start(&self, seen: &FoundModel, known: Option<KnownDigest>) -> Result<Loaded, String> {
         let (source, store) =
-            (seen.source.clone(), self.data_dir.as_ref().map(|it| ModelStore::new(it, 0)));
+            (seen.source.clone(), self.files.data_dir.as_ref().map(|it| ModelStore::new(it, 0)));
         let fail =
             |reason: &dyn std::fmt::Display| format!("model {}: {reason}", seen.source.title());
         let reading = run_blocking(move || {
@@ -642,7 +716,7 @@ impl ModelCache {
     async fn start_engine(&self, seen: &FoundModel) -> Result<Arc<dyn EngineProcess>, String> {
         let peek = seen.peek.as_ref().map_err(Clone::clone)?;
         if let (Some(settings), ModelSource::Path(path)) =
-            (self.settings.server(seen, peek), &seen.source)
+            (self.settings().server(seen, peek), &seen.source)
         {
             match LlamaServer::start(path, &settings).await {
                 Err(error @ EngineError::Start { .. })
@@ -654,13 +728,13 @@ impl ModelCache {
                 Ok(server) => return Ok(Arc::new(server)),
             }
         }
-        let started = BuiltInEngine::start(&seen.source, self.settings.built_in(seen, peek));
+        let started = BuiltInEngine::start(&seen.source, self.settings().built_in(seen, peek));
         Ok(Arc::new(started.await.map_err(|error| error.to_string())?))
     }
 
     async fn load(self: Arc<Self>, key: ModelKey, seen: FoundModel) {
         let began = Instant::now();
-        let known = key.stamp.and_then(|stamp| self.state().digests.get(&stamp).cloned());
+        let known = key.stamp.and_then(|stamp| lock(&self.files.digests).get(&stamp).cloned());
         let loaded = self.start(&seen, known).await;
         let mut state = self.state();
         match loaded {
@@ -681,7 +755,7 @@ impl ModelCache {
                 }
                 let model = LoadedModel { engine, digest: digest.digest.clone() };
                 if let Some(stamp) = digest.stamp {
-                    state.digests.insert(stamp, digest);
+                    lock(&self.files.digests).insert(stamp, digest);
                 }
                 state.broken.remove(&key);
                 // Unless it was evicted while it loaded.
@@ -718,9 +792,9 @@ impl ModelCache {
         let cache = Arc::clone(self);
         // The folder changes with every model that is pulled, imported or removed, which shows at once.
         let looked = tokio::task::spawn_blocking(move || {
-            let folder = cache.catalogue.folders();
+            let folder = cache.files.catalogue.folders();
             (known != Some(folder))
-                .then(|| (folder, cache.catalogue.look(cache.find_server().as_ref())))
+                .then(|| (folder, cache.files.catalogue.look(cache.find_server().as_ref())))
         });
         let looked = looked.await;
         let mut state = self.state();
@@ -730,6 +804,8 @@ impl ModelCache {
             state.seen_at = Some(Instant::now());
             state.folder = folder;
             gone = state.forget();
+            let is_there = |stamp: &Stamp| state.seen.iter().any(|seen| seen.stamp == Some(*stamp));
+            lock(&self.files.digests).retain(|stamp, _| is_there(stamp));
         }
         let seen = Arc::clone(&state.seen);
         drop(state);
@@ -750,21 +826,27 @@ impl ChildProcesses for ModelCache {
         let state = self.state();
         let histories = state.histories.iter();
         histories
-            .map(|(key, it)| it.describe(state.residents.users(key), *self.parallel.borrow()))
+            .map(|(key, it)| {
+                it.describe(state.residents.users(key), self.parallel.load(Ordering::Relaxed))
+            })
             .collect()
     }
 
-    fn kill(&self, name: Option<&str>) {
+    fn kill(&self, name: &str) {
         let state = self.state();
         for (key, load) in &state.loads {
             let its_name = state.histories.get(key).map(|history| history.name().as_str());
-            if (name.is_none() || name == its_name)
+            if its_name == Some(name)
                 && let Load::Ready(model) = &*load.borrow()
             {
                 model.engine.process().kill("injected");
             }
         }
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// What is said of a model that never fits.
@@ -796,8 +878,6 @@ impl CacheState {
     /// Drops what was known of files that are no longer there, and their models unless they are in use.
     fn forget(&mut self) -> Vec<Unloaded> {
         let seen = Arc::clone(&self.seen);
-        let is_there = |stamp: &Stamp| seen.iter().any(|seen| seen.stamp == Some(*stamp));
-        self.digests.retain(|stamp, _| is_there(stamp));
         let is_left = |key: &ModelKey| {
             seen.iter().any(|seen| {
                 seen.peek.is_ok() && ModelKey { role: key.role, ..ModelKey::of(seen) } == *key

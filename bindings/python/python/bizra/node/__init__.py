@@ -64,7 +64,7 @@ class ActorInfo:
 
     #: Unique within the node.
     name: str
-    #: waiting, starting, running, stopping, restarting, failed, fenced or stopped.
+    #: waiting, starting, running, overdue, stopping, restarting, failed or stopped.
     state: str
     #: How many times it has been started.
     incarnation: int

@@ -83,7 +83,11 @@ impl Sequence {
                 }
             }
         });
-        Ok(LlamaServerAnswer { parts, _reader: AbortOnDropHandle::new(reader) })
+        Ok(LlamaServerAnswer {
+            prefix_tokens: None,
+            parts,
+            _reader: AbortOnDropHandle::new(reader),
+        })
     }
 
     async fn next(&mut self, stream: &mut OpenAiStream) -> Result<AnswerPart, ServerError> {
@@ -148,16 +152,26 @@ impl Drop for Sequence {
 /// An answer on its way. Dropping it cancels the request.
 #[derive(Debug)]
 pub struct LlamaServerAnswer {
+    /// Reported before anything else.
+    prefix_tokens: Option<usize>,
     parts: mpsc::Receiver<Result<AnswerPart, ServerError>>,
     _reader: AbortOnDropHandle<()>,
 }
 
 impl LlamaServerAnswer {
+    /// The same, which continues a prefix of so many tokens.
+    pub(super) fn after_prefix(self, tokens: usize) -> Self {
+        Self { prefix_tokens: Some(tokens).filter(|it| *it > 0), ..self }
+    }
+
     /// The next part. Nothing follows [`AnswerPart::End`].
     ///
     /// # Errors
     /// As [`OpenAiStream::next`], and [`ServerError::Preempted`].
     pub async fn next(&mut self) -> Result<AnswerPart, ServerError> {
+        if let Some(tokens) = self.prefix_tokens.take() {
+            return Ok(AnswerPart::Prefix(tokens));
+        }
         let ended = || Err(ServerError::Unreadable("nothing after the end".to_owned()));
         self.parts.recv().await.unwrap_or_else(ended)
     }

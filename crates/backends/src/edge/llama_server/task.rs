@@ -59,7 +59,8 @@ impl LlamaServer {
         Ok(AnswerEnd::of_task(vectors, tokens, is_truncated))
     }
 
-    async fn count(&self, text: &str) -> Result<usize, ServerError> {
+    /// Tokens of a text without a template.
+    pub(super) async fn count(&self, text: &str) -> Result<usize, ServerError> {
         let tokens = self.server.call("tokenize", Some(&json!({ "content": text }))).await?;
         Ok(tokens["tokens"].as_array().map_or(0, Vec::len))
     }

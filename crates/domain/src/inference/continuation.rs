@@ -1,0 +1,370 @@
+//! Continuing an interrupted answer from what its caller already has. See ADR 0021.
+//!
+//! A request carries that text as its [`Prefix`]. A backend either *prefills* it, which costs as much as reading a
+//! prompt, or *replays* the request and drops what it repeats, which works only if the same tokens come again.
+
+use bizra_proof::digest::{Digest, domain_separated_digest};
+use serde::{Deserialize, Serialize};
+
+use crate::inference::answer::ServerError;
+use crate::inference::conversation::{ChatTurn, Form, Role};
+use crate::inference::{AnswerPiece, BackendError, InferenceRequest, Tier, WaitStage};
+
+/// Interruptions in a row without a new token after which an answer is given up: it may be what ends the engine.
+pub const STALLS_MAX: usize = 4;
+
+/// Parts of one answer. Each takes some 250 bytes of its envelope.
+const PARTS_MAX: usize = 256;
+
+/// The model that generates, as its backend identifies it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Producer {
+    /// Name of the model at that backend.
+    pub model: String,
+    /// Digest of the model's bytes, if the backend knows one.
+    pub model_digest: Option<String>,
+    /// The engine and its build, if known.
+    pub engine: Option<String>,
+}
+
+/// The beginning of an answer, which a backend is to continue. The backend returns only what follows it, and counts
+/// the tokens of the whole answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Prefix {
+    /// The text so far.
+    pub text: String,
+    /// The reasoning so far.
+    pub thoughts: String,
+    /// Tokens of both, estimated as one for each piece.
+    pub tokens: usize,
+    /// Digest of the model that wrote them. No other may continue.
+    pub model_digest: Option<String>,
+}
+
+impl Prefix {
+    /// Whether there is nothing to continue.
+    pub fn is_empty(&self) -> bool {
+        self.text.is_empty() && self.thoughts.is_empty()
+    }
+
+    /// Checks that a prompt, as a server's chat template `rendered` it, leaves the answer open after the prefix.
+    ///
+    /// # Errors
+    /// [`ServerError::CannotContinue`] if the template closes the message, so that the model would begin a new one.
+    pub fn check_rendered(&self, rendered: Option<&str>) -> Result<(), ServerError> {
+        let last = if self.text.is_empty() { &self.thoughts } else { &self.text };
+        // The end alone, since a template may tidy the beginning.
+        let end = last.trim_end().rsplit(char::is_whitespace).next().unwrap_or_default();
+        match rendered {
+            Some(rendered) if rendered.trim_end().ends_with(end) => Ok(()),
+            _ => Err(ServerError::CannotContinue("its chat template takes no prefill".to_owned())),
+        }
+    }
+
+    /// Hash of text and reasoning, by which the envelope of a continuation names them.
+    pub fn digest(&self) -> Digest {
+        let Self { text, thoughts, .. } = self;
+        let named = format!("inference-prefix-v1:{}:{thoughts}{text}", thoughts.len());
+        domain_separated_digest(named.as_bytes())
+    }
+
+    /// Appends a piece of text or reasoning, and ignores any other.
+    pub fn push(&mut self, piece: &AnswerPiece) {
+        match piece {
+            AnswerPiece::Text(text) => self.text.push_str(text),
+            AnswerPiece::Thought(thought) => self.thoughts.push_str(thought),
+            AnswerPiece::Begun { .. } | AnswerPiece::Producer(_) => return,
+        }
+        self.tokens = self.tokens.saturating_add(1);
+    }
+}
+
+impl InferenceRequest {
+    /// Whether it asks for free text. Only some engines can resume a grammar, and log probabilities arrive at the end.
+    pub fn is_plain_text(&self) -> bool {
+        let is_text = self.form != Form::Decision && !self.form.is_task();
+        self.format.is_none() && self.logprobs.is_none() && is_text
+    }
+
+    /// Whether asking again is likely to give the same tokens: sampling is greedy or seeded.
+    pub fn is_repeatable(&self) -> bool {
+        self.sampling.temperature == Some(0.0) || self.sampling.seed.is_some()
+    }
+
+    /// The same request with the text of its prefix at the end of the prompt, as an assistant prefill in a chat.
+    /// `prefix_tokens` are taken off `max_tokens`.
+    #[must_use]
+    pub fn prefilled(mut self, prefix_tokens: usize) -> Self {
+        let Some(prefix) = &self.prefix else { return self };
+        if self.form == Form::Chat && self.prompt_role != Role::Assistant {
+            let last = self.messages().last().map(ChatTurn::from);
+            self.history.extend(last);
+            (self.prompt, self.prompt_role) = (String::new(), Role::Assistant);
+            (self.call_id, self.images) = (None, Vec::new());
+        }
+        self.prompt.push_str(&prefix.text);
+        self.max_tokens = self.max_tokens.saturating_sub(prefix_tokens);
+        self
+    }
+}
+
+/// Text that the caller has, and that a backend is expected to generate again.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Overlap {
+    expected: String,
+    /// Bytes of `expected` that came.
+    matched: usize,
+    is_required: bool,
+}
+
+/// A replay gave other text than was sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("it generates other text than was sent")]
+pub struct Diverged;
+
+impl Overlap {
+    /// All of `text` must come again, as in a replay.
+    pub fn required(text: &str) -> Self {
+        Self { expected: text.to_owned(), matched: 0, is_required: true }
+    }
+
+    /// `text` may come again, as the whitespace that was trimmed from a prefill.
+    pub fn optional(text: &str) -> Self {
+        Self { is_required: false, ..Self::required(text) }
+    }
+
+    /// `piece` without what it repeats.
+    ///
+    /// # Errors
+    /// When it departs from required text.
+    pub fn strip(&mut self, mut piece: String) -> Result<String, Diverged> {
+        let same = piece.chars().zip(self.expected[self.matched..].chars());
+        let bytes: usize = same.take_while(|(a, b)| a == b).map(|(it, _)| it.len_utf8()).sum();
+        piece.drain(..bytes);
+        self.matched += bytes;
+        if !piece.is_empty() {
+            self.finish()?;
+        }
+        Ok(piece)
+    }
+
+    /// Notes that nothing more of it will come.
+    ///
+    /// # Errors
+    /// When required text is missing.
+    pub fn finish(&mut self) -> Result<(), Diverged> {
+        if self.is_required && self.matched < self.expected.len() {
+            return Err(Diverged);
+        }
+        self.matched = self.expected.len();
+        Ok(())
+    }
+}
+
+/// A stretch of an answer that one engine produced without interruption.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// Tier of the backend.
+    pub tier: Tier,
+    /// Name of the backend.
+    pub backend: String,
+    /// Node id of the member, if it is one.
+    pub node_id: Option<String>,
+    /// Its model and engine.
+    pub producer: Producer,
+    /// UTF-8 bytes of its text. The parts' texts in order are the answer's.
+    pub text_bytes: usize,
+    /// The same of its reasoning.
+    pub thoughts_bytes: usize,
+}
+
+impl BackendError {
+    /// Whether an answer that it ended may go on: the backend failed, and not the request or the text.
+    pub const fn is_interruption(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable(_)
+                | Self::Unreachable(_)
+                | Self::Busy { .. }
+                | Self::TurnedAway { .. }
+                | Self::BrokenOff { .. }
+                | Self::PeerLeft(_)
+                | Self::Failed { .. }
+                | Self::Timeout { stage: WaitStage::FirstToken | WaitStage::BetweenTokens, .. }
+        )
+    }
+}
+
+impl Part {
+    fn is_empty(&self) -> bool {
+        self.text_bytes + self.thoughts_bytes == 0
+    }
+}
+
+/// What was streamed to a caller, and who produced it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Transcript {
+    sent: Prefix,
+    parts: Vec<Part>,
+    /// Parts in a row that ended before their first token.
+    stalls: usize,
+}
+
+impl Transcript {
+    /// Text and reasoning that were sent.
+    pub fn sent(&self) -> &Prefix {
+        &self.sent
+    }
+
+    /// The parts in order. Only the last can be empty.
+    pub fn parts(&self) -> &[Part] {
+        &self.parts
+    }
+
+    /// Whether `backend` is worth sending the answer to. Without a digest, only the one that began it is.
+    pub fn may_take_over(&self, backend: &str) -> bool {
+        self.parts
+            .first()
+            .is_some_and(|it| it.producer.model_digest.is_some() || it.backend == backend)
+    }
+
+    /// Whether `producer` at `backend` may add to the answer: it has the model's digest or, if there is none, is the same
+    /// model of the same backend.
+    pub fn accepts(&self, backend: &str, producer: &Producer) -> bool {
+        let Some(first) = self.parts.first().filter(|_| !self.sent.is_empty()) else { return true };
+        match &first.producer.model_digest {
+            _ if self.parts.len() > PARTS_MAX => false,
+            Some(digest) => producer.model_digest.as_ref() == Some(digest),
+            None => first.backend == backend && first.producer.model == producer.model,
+        }
+    }
+
+    /// Begins a part, whose sizes are 0. Returns whether it follows one that has text or reasoning.
+    pub fn begin(&mut self, part: Part) -> bool {
+        let empty = self.parts.pop_if(|last| last.is_empty());
+        self.stalls += usize::from(empty.is_some() && !self.sent.is_empty());
+        if self.sent.is_empty() {
+            self.sent.model_digest.clone_from(&part.producer.model_digest);
+        }
+        self.parts.push(part);
+        empty.is_none() && self.parts.len() > 1
+    }
+
+    /// Records a piece that was sent.
+    pub fn push(&mut self, piece: &AnswerPiece) {
+        let Prefix { text, thoughts, .. } = &self.sent;
+        let (text, thoughts) = (text.len(), thoughts.len());
+        self.sent.push(piece);
+        let Some(part) = self.parts.last_mut() else { return };
+        part.text_bytes += self.sent.text.len() - text;
+        part.thoughts_bytes += self.sent.thoughts.len() - thoughts;
+        if !part.is_empty() {
+            self.stalls = 0;
+        }
+    }
+
+    /// Whether the answer may be continued once more.
+    pub fn may_continue(&self) -> bool {
+        self.stalls + 1 < STALLS_MAX && (1..PARTS_MAX).contains(&self.parts.len())
+    }
+
+    /// The request for the rest of the answer to `request`, which may have a prefix of its own.
+    pub fn continuation(&self, request: &InferenceRequest) -> InferenceRequest {
+        let mut next = request.clone();
+        if let Some(last) = self.parts.last().filter(|_| !self.sent.is_empty()) {
+            let prefix = next.prefix.get_or_insert_default();
+            prefix.text.push_str(&self.sent.text);
+            prefix.thoughts.push_str(&self.sent.thoughts);
+            prefix.tokens = prefix.tokens.saturating_add(self.sent.tokens);
+            prefix.model_digest.clone_from(&self.sent.model_digest);
+            // Or a request that names no model would get another backend's default.
+            next.model.get_or_insert_with(|| last.producer.model.clone());
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::inference::request::{RawRequest, RequestLimits};
+
+    fn part(backend: &str, digest: Option<&str>) -> Part {
+        let model_digest = digest.map(str::to_owned);
+        Part {
+            tier: Tier::Edge,
+            backend: backend.to_owned(),
+            node_id: None,
+            producer: Producer { model: "m".into(), model_digest, engine: None },
+            text_bytes: 0,
+            thoughts_bytes: 0,
+        }
+    }
+
+    fn begun(digest: Option<&str>) -> Transcript {
+        let mut transcript = Transcript::default();
+        transcript.begin(part("a", digest));
+        transcript.push(&AnswerPiece::Text("So".into()));
+        transcript
+    }
+
+    #[test]
+    fn only_the_same_model_continues() {
+        for (first, backend, next, is_accepted) in [
+            (Some("1"), "b", Some("1"), true),
+            (Some("1"), "a", Some("2"), false),
+            (Some("1"), "a", None, false),
+            (None, "a", None, true),
+            (None, "b", None, false),
+        ] {
+            let accepts = begun(first).accepts(backend, &part(backend, next).producer);
+            assert_eq!(accepts, is_accepted, "{first:?} {backend} {next:?}");
+        }
+    }
+
+    #[test]
+    fn an_answer_that_makes_no_progress_is_given_up() {
+        let mut transcript = begun(Some("1"));
+        for _ in 0..100 {
+            transcript.begin(part("a", Some("1")));
+            assert!(transcript.may_continue());
+            transcript.push(&AnswerPiece::Thought("hm".into()));
+        }
+        (0..STALLS_MAX).for_each(|_| _ = transcript.begin(part("a", Some("1"))));
+        assert!(!transcript.may_continue());
+    }
+
+    #[test]
+    fn a_continuation_prefills_the_callers_prefix_and_what_was_sent() {
+        let prefix = Prefix { text: "Well. ".into(), tokens: 2, ..Prefix::default() };
+        let raw =
+            RawRequest { prompt: "why?".into(), prefix: Some(prefix), ..RawRequest::default() };
+        let request = raw.validate(&RequestLimits::default()).unwrap();
+        let next = begun(Some("1")).continuation(&request).prefilled(3);
+        assert_eq!((next.prompt.as_str(), next.prompt_role), ("Well. So", Role::Assistant));
+        assert_eq!(next.history, [ChatTurn::user("why?")]);
+        assert_eq!((next.model.as_deref(), next.max_tokens), (Some("m"), 509));
+    }
+
+    #[test]
+    fn a_replay_that_differs_or_ends_early_is_refused() {
+        assert_eq!(Overlap::required("abc").strip("abd".into()), Err(Diverged));
+        assert_eq!(Overlap::required("abc").finish(), Err(Diverged));
+        assert_eq!(Overlap::optional("\n\n").strip("\nb".into()), Ok("b".into()));
+    }
+
+    proptest! {
+        #[test]
+        fn a_replay_adds_exactly_the_rest(pieces in vec("[a \u{e9}\u{1f600}]{1,4}", 1..9), cut: prop::sample::Index) {
+            let whole = pieces.concat();
+            let mut text: String = whole.chars().take(cut.index(whole.chars().count() + 1)).collect();
+            let mut overlap = Overlap::required(&text);
+            text.extend(pieces.into_iter().map(|piece| overlap.strip(piece).unwrap()));
+            prop_assert_eq!((overlap.finish(), text), (Ok(()), whole));
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! One answer as a backend receives it, from the request's prefix on and across preemptions. The rules are in
+//! [`bizra_domain::inference::continuation`].
+
+use std::borrow::Cow;
+use std::mem::{replace, take};
+use std::time::{Duration, Instant};
+
+use bizra_backends::model_server::ServerAnswer;
+use bizra_domain::inference::answer::{AnswerEnd, AnswerPart, ServerError};
+use bizra_domain::inference::continuation::{Diverged, Overlap, Prefix, Producer};
+use bizra_domain::inference::{
+    AnswerPiece, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
+};
+use tokio::sync::mpsc;
+use tokio::time::timeout_at;
+
+use crate::actors::backend::{Broken, Received};
+use crate::messages::addr::Deadline;
+
+/// Interruptions of one answer by a full KV cache. Each is followed by a larger reservation, so few occur.
+const PREEMPTIONS_MAX: u32 = 64;
+
+/// Identical tokens in a row after which Ollama ends a stream without a last frame.
+const REPEATS_CUT: usize = 30;
+
+/// Tokens in a row that the node's own engines hold back because each ends in whitespace.
+pub(super) const HELD_TOKENS_MAX: usize = 8;
+
+/// The answer so far.
+#[derive(Debug)]
+pub(super) struct Partial<'r> {
+    request: &'r InferenceRequest,
+    pieces: Option<&'r mpsc::Sender<AnswerPiece>>,
+    began: Instant,
+    /// The request's prefix and what was passed on since.
+    sent: Prefix,
+    /// Pieces that wait for one that does not end in whitespace. A tokenizer merges trailing whitespace otherwise than
+    /// the model did, so a prefill that ends in it derails the text.
+    held: Vec<AnswerPiece>,
+    held_max: usize,
+    /// Tokens of the answer that are part of the prompt of the running attempt.
+    prefilled: usize,
+    text_overlap: Overlap,
+    thoughts_overlap: Overlap,
+    prompt_tokens: Option<usize>,
+    time_to_first_token: Option<Duration>,
+    preemptions: u32,
+    /// The producer of the running attempt, until its server has accepted the request.
+    producer: Option<Producer>,
+    /// Whether a server has found that it cannot prefill after all.
+    is_prefill_refused: bool,
+}
+
+impl<'r> Partial<'r> {
+    /// Up to `held_max` pieces are held back, which suits only a server that sends each token by itself.
+    pub(super) fn new(
+        request: &'r InferenceRequest,
+        pieces: Option<&'r mpsc::Sender<AnswerPiece>>,
+        began: Instant,
+        held_max: usize,
+    ) -> Self {
+        Self {
+            request,
+            pieces,
+            began,
+            sent: request.prefix.as_deref().cloned().unwrap_or_default(),
+            held: Vec::new(),
+            held_max,
+            prefilled: 0,
+            text_overlap: Overlap::default(),
+            thoughts_overlap: Overlap::default(),
+            prompt_tokens: None,
+            time_to_first_token: None,
+            preemptions: 0,
+            producer: None,
+            is_prefill_refused: false,
+        }
+    }
+
+    /// Whether the caller has text that cannot be taken back.
+    pub(super) fn is_shown(&self) -> bool {
+        self.pieces.is_some() && !self.sent.is_empty()
+    }
+
+    /// Whether the server has generated anything.
+    pub(super) fn has_begun(&self) -> bool {
+        self.time_to_first_token.is_some()
+    }
+
+    /// Counts a preemption, and returns whether the answer may go on.
+    pub(super) fn preempt(&mut self) -> bool {
+        self.preemptions += 1;
+        self.preemptions <= PREEMPTIONS_MAX
+    }
+
+    /// Notes that the answer could not be continued, and returns whether a replay is left to try.
+    pub(super) fn fall_back(&mut self) -> bool {
+        self.prefilled > 0 && !replace(&mut self.is_prefill_refused, true)
+    }
+
+    /// Forgets what nobody has seen.
+    pub(super) fn restart(&mut self) {
+        self.sent = self.request.prefix.as_deref().cloned().unwrap_or_default();
+        self.time_to_first_token = None;
+    }
+
+    /// Begins an attempt by `producer`, and returns the request for the rest of the answer.
+    pub(super) fn next_request(
+        &mut self,
+        producer: Producer,
+        can_prefill: impl Fn(&InferenceRequest, &Prefix) -> bool,
+    ) -> Result<Cow<'r, InferenceRequest>, Broken> {
+        let cannot = |reason: &str| Broken::Server(ServerError::CannotContinue(reason.to_owned()));
+        let request = self.request;
+        if request.prefix.as_ref().is_some_and(|it| it.model_digest != producer.model_digest) {
+            return Err(cannot("its model has another digest"));
+        }
+        // Structured output that nobody has seen is better made anew: older engines start a schema over.
+        let is_worth_keeping = self.pieces.is_some() || request.is_plain_text();
+        let is_prefill = !self.sent.is_empty()
+            && is_worth_keeping
+            && !self.is_prefill_refused
+            && can_prefill(request, &self.sent);
+        if !is_prefill && self.pieces.is_none() {
+            self.restart();
+        }
+        if !is_prefill && !self.sent.is_empty() && !request.is_repeatable() {
+            let what = match (request.logprobs, &request.format) {
+                (Some(_), _) => "an answer with logprobs",
+                (_, Some(_)) => "this structured output",
+                _ => "a chat",
+            };
+            return Err(cannot(&format!(
+                "it can resume {what} only by generating it again, which takes temperature 0 or a seed"
+            )));
+        }
+        self.held.clear();
+        self.producer = Some(producer);
+        let Prefix { text, thoughts, tokens, .. } = &self.sent;
+        self.prefilled = if is_prefill { (*tokens).max(1) } else { 0 };
+        // Some chat templates trim a prefill.
+        let (prefill, whitespace) = text.split_at(text.trim_end().len());
+        (self.text_overlap, self.thoughts_overlap) = match is_prefill {
+            true => (Overlap::optional(whitespace), Overlap::default()),
+            false => (Overlap::required(text), Overlap::required(thoughts)),
+        };
+        if self.sent.is_empty() {
+            return Ok(Cow::Borrowed(request));
+        }
+        let prefix =
+            is_prefill.then(|| Box::new(Prefix { text: prefill.to_owned(), ..self.sent.clone() }));
+        Ok(Cow::Owned(InferenceRequest { prefix, ..request.clone() }))
+    }
+
+    /// Awaits an answer of `model` and passes on each piece. At the deadline the text so far is the answer.
+    pub(super) async fn receive(
+        &mut self,
+        answer: impl Future<Output = Result<ServerAnswer, ServerError>>,
+        model: &str,
+        deadline: Deadline,
+    ) -> Result<Received, Broken> {
+        if self.prefilled > 0 && self.prefilled >= self.request.max_tokens {
+            self.announce().await?;
+            return self.end(AnswerEnd::new(FinishReason::Length)).await;
+        }
+        let mut answer = match timeout_at(deadline.instant(), answer).await {
+            Ok(Ok(answer)) => answer,
+            Ok(Err(error)) => return self.failed(error, 0).await,
+            Err(_) => return self.timed_out().await,
+        };
+        self.announce().await?;
+        let (mut last, mut repeats, mut progress_at) = (String::new(), 0, Instant::now());
+        loop {
+            let part = match timeout_at(deadline.instant(), answer.next()).await {
+                Ok(Ok(part)) => part,
+                Ok(Err(error)) => return self.failed(error, repeats).await,
+                Err(_) => return self.timed_out().await,
+            };
+            if let AnswerPart::Text(text) | AnswerPart::Thought(text) = &part {
+                self.time_to_first_token.get_or_insert_with(|| self.began.elapsed());
+                repeats = if text.trim() == last { repeats + 1 } else { 1 };
+                text.trim().clone_into(&mut last);
+            }
+            let piece = match part {
+                AnswerPart::Prefix(tokens) => {
+                    (self.prefilled, self.sent.tokens) = (tokens, tokens);
+                    continue;
+                }
+                AnswerPart::Prompt(tokens) => {
+                    self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled));
+                    self.send(self.begun(model)).await?;
+                    continue;
+                }
+                AnswerPart::CallToken => None,
+                AnswerPart::Thought(thought) => {
+                    let thought = self.thoughts_overlap.strip(thought)?;
+                    (!thought.is_empty()).then_some(AnswerPiece::Thought(thought))
+                }
+                AnswerPart::Text(text) => {
+                    self.thoughts_overlap.finish()?;
+                    let text = self.text_overlap.strip(text)?;
+                    (!text.is_empty()).then_some(AnswerPiece::Text(text))
+                }
+                AnswerPart::End(end) => {
+                    self.thoughts_overlap.finish().and(self.text_overlap.finish())?;
+                    return self.end(end).await;
+                }
+            };
+            match piece {
+                Some(piece) => self.pass_on(piece).await?,
+                None if progress_at.elapsed() < PROGRESS_INTERVAL => {}
+                None => {
+                    progress_at = Instant::now();
+                    self.send(self.begun(model)).await?;
+                }
+            }
+        }
+    }
+
+    /// Names the producer. Not earlier, or a server that is still down would count as another interruption.
+    async fn announce(&mut self) -> Result<(), Broken> {
+        let Some(producer) = self.producer.take() else { return Ok(()) };
+        self.send(AnswerPiece::Producer(producer)).await
+    }
+
+    async fn pass_on(&mut self, piece: AnswerPiece) -> Result<(), Broken> {
+        let is_open = matches!(&piece, AnswerPiece::Text(it) | AnswerPiece::Thought(it) if it.ends_with(char::is_whitespace));
+        if is_open && self.held.len() < self.held_max {
+            self.held.push(piece);
+            return Ok(());
+        }
+        self.release(Some(piece)).await
+    }
+
+    /// Passes on what was held back, and then `next`.
+    async fn release(&mut self, next: Option<AnswerPiece>) -> Result<(), Broken> {
+        for piece in take(&mut self.held).into_iter().chain(next) {
+            self.sent.push(&piece);
+            self.send(piece).await?;
+        }
+        Ok(())
+    }
+
+    /// The next piece is taken from the server when this one was taken from here.
+    async fn send(&self, piece: AnswerPiece) -> Result<(), Broken> {
+        let Some(pieces) = self.pieces else { return Ok(()) };
+        pieces.send(piece).await.map_err(|_| Broken::Unwanted)
+    }
+
+    fn begun(&self, model: &str) -> AnswerPiece {
+        let prompt_tokens =
+            self.prompt_tokens.unwrap_or_else(|| estimate::prompt_tokens(self.request));
+        AnswerPiece::Begun { model: model.to_owned(), prompt_tokens }
+    }
+
+    /// The outcome of a server's error that came after `repeats` identical pieces.
+    async fn failed(&mut self, error: ServerError, repeats: usize) -> Result<Received, Broken> {
+        let is_cut = match error {
+            // Only a model server (`held_max` is 0) cuts repetitions; an engine that breaks off has died.
+            ServerError::BrokenOff(_) | ServerError::Unreadable(_) => {
+                repeats >= REPEATS_CUT && self.held_max == 0
+            }
+            ServerError::TooLong { .. } => self.prefilled > 0 && self.request.prefix.is_none(),
+            _ => false,
+        };
+        if !is_cut {
+            return Err(Broken::Server(error));
+        }
+        self.end(AnswerEnd::new(FinishReason::Length)).await
+    }
+
+    async fn timed_out(&mut self) -> Result<Received, Broken> {
+        if self.sent.text.is_empty()
+            && !self.held.iter().any(|it| matches!(it, AnswerPiece::Text(_)))
+        {
+            return Err(Broken::Late);
+        }
+        self.end(AnswerEnd::new(FinishReason::Timeout)).await
+    }
+
+    async fn end(&mut self, mut end: AnswerEnd) -> Result<Received, Broken> {
+        self.release(None).await?;
+        if self.preemptions > 0 || self.request.prefix.is_some() {
+            // The request found its own prompt there.
+            end.cached_tokens = None;
+        }
+        if self.prefilled > 0 {
+            let prompt_tokens = end.prompt_tokens.map(|it| it.saturating_sub(self.prefilled));
+            end.prompt_tokens = self.prompt_tokens.or(prompt_tokens);
+            end.completion_tokens =
+                end.completion_tokens.map(|it| it.saturating_add(self.prefilled));
+        }
+        let Prefix { mut text, mut thoughts, tokens, .. } = take(&mut self.sent);
+        let estimated_tokens = estimate::answer_tokens(&text, tokens);
+        if let Some(given) = &self.request.prefix {
+            text.drain(..given.text.len());
+            thoughts.drain(..given.thoughts.len());
+        }
+        let duration = self.began.elapsed();
+        let time_to_first_token = self.time_to_first_token.unwrap_or(duration);
+        Ok(Received { text, thoughts, estimated_tokens, end, time_to_first_token, duration })
+    }
+}
+
+impl From<Diverged> for Broken {
+    fn from(error: Diverged) -> Self {
+        Self::Server(ServerError::CannotContinue(error.to_string()))
+    }
+}

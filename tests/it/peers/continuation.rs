@@ -1,0 +1,89 @@
+//! A member that leaves in mid-answer is followed by one with the same model, and by no other.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+
+use rustix::process::Signal;
+
+use super::{Machine, has_model, machine};
+use crate::continuation::{Stream, constant, interrupted, kill};
+use crate::engines::{engines, send};
+
+/// A laptop and two desktops that have its models listed.
+async fn three(first: u8, change: impl FnOnce(&Machine)) -> (Machine, [Machine; 2]) {
+    let (laptop, one, other) =
+        tokio::join!(machine(first, false), machine(first + 1, true), machine(first + 2, true));
+    change(&other);
+    let invitation = laptop.invite(2).await;
+    for member in [&one, &other] {
+        assert_eq!(member.join(&invitation).await.0, 200);
+    }
+    laptop.until("both models", |peers| peers.iter().filter(|it| has_model(it)).count() == 2).await;
+    (laptop, [one, other])
+}
+
+/// The member that is answering.
+async fn busy(members: &[Machine; 2]) -> Option<&Machine> {
+    for member in members {
+        if member.client.get("/inference/backends").await.1["backends"][0]["in_flight"] == 1 {
+            return Some(member);
+        }
+    }
+    None
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_member_continues_and_signs_only_its_own_part() {
+    let (laptop, members) = three(90, |_| ()).await;
+    let leave = async || {
+        if let Some(member) = busy(&members).await {
+            kill(&member.client, "gossip").await;
+        }
+    };
+    let envelope = interrupted(&laptop.client, &constant(), 1, leave).await;
+    let (parts, text) =
+        (&envelope["payload"]["parts"], envelope["payload"]["text"].as_str().unwrap());
+    assert!(
+        parts[0]["node_id"].is_string() && parts[0]["node_id"] != parts[1]["node_id"],
+        "{parts}"
+    );
+    let path = format!("/pci/envelope/{}", envelope["provenance"][0]["id"].as_str().unwrap());
+    let found = tokio::join!(members[0].client.get(&path), members[1].client.get(&path));
+    let theirs = &(if found.0.0 == 200 { found.0.1 } else { found.1.1 })["envelope"]["payload"];
+    assert_eq!(theirs["text"], text[parts[0]["text_bytes"].as_u64().unwrap() as usize..]);
+    assert!(theirs["prefix_hash"].is_string(), "{theirs}");
+    assert!(laptop.peers().await.iter().all(|it| it["bad_answers"] == 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_weights_of_the_same_name_do_not_continue() {
+    let (laptop, members) = three(93, |member| {
+        let file =
+            OpenOptions::new().append(true).open(member.dir.path().join("models/story.gguf"));
+        file.unwrap().write_all(&[0; 32]).unwrap();
+    })
+    .await;
+    for _ in 0..20 {
+        let mut stream = Stream::open(&laptop.client, &constant()).await;
+        stream.read(1).await;
+        let all: Vec<_> = members.iter().flat_map(|it| engines(it.dir.path())).collect();
+        send(Signal::STOP, &all);
+        let member = busy(&members).await;
+        if let Some(member) = member {
+            send(
+                Signal::CONT,
+                &members
+                    .iter()
+                    .filter(|it| it.host != member.host)
+                    .flat_map(|it| engines(it.dir.path()))
+                    .collect::<Vec<_>>(),
+            );
+            member.client.post("/federation/leave", &serde_json::json!({})).await;
+            let error = stream.end().await.unwrap_err();
+            assert!(error.contains("its model has another digest"), "{error}");
+            return;
+        }
+        send(Signal::CONT, &all);
+    }
+    panic!("each answer ended before its fault");
+}

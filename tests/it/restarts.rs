@@ -1,0 +1,135 @@
+//! A restart frees stuck work, and replaces whatever an actor held in memory.
+
+use std::fs;
+use std::process::Command;
+use std::sync::Arc;
+
+use bizra_domain::ledger::{AccessKey, KeyTerms};
+use bizra_gates::constitution::DEFAULT_TOML;
+use bizra_omega::actors::ledger::LedgerActor;
+use bizra_omega::actors::store::StoreActor;
+use bizra_omega::messages::accounts::Accounts;
+use bizra_omega::messages::addr::Deadline;
+use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::node;
+use bizra_omega::supervisor::ChildSpec;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_store::{RowBatch, RowTable, Store};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::engines::{engines, send};
+use crate::live::{self, Client, SECOND};
+use crate::support::{self, inject_fault, permanent, settings, soon, tiny_bert};
+
+/// Polls `path` until `is_wanted` holds for its body, and returns that.
+async fn until(client: &Client, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    let found = async {
+        loop {
+            let (_, body) = client.get(path).await;
+            if is_wanted(&body) {
+                return body;
+            }
+            tokio::time::sleep(SECOND / 100).await;
+        }
+    };
+    tokio::time::timeout(60 * SECOND, found).await.expect(path)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn work_that_hangs_is_reported_and_freed_by_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut config, file) = (live::config(dir.path()), dir.path().join("site.toml"));
+    fs::write(&file, DEFAULT_TOML).unwrap();
+    config.gates.constitution = Some(file.clone());
+    config.supervisor.heartbeat_deadline_ms = 2000;
+    let node = node::start(config).await.unwrap();
+    let (client, gates) = (Client::new(node.address(), dir.path()), &node.handles().gate_chain);
+    fs::remove_file(&file).unwrap();
+    assert!(Command::new("mkfifo").arg(&file).status().unwrap().success());
+    // Reads block until this is closed, at the end of the test.
+    let _pipe = fs::File::options().read(true).write(true).open(&file).unwrap();
+
+    let reload = || gates.reload(Deadline::after(SECOND / 2));
+    let reloads = tokio::join!(reload(), reload(), reload());
+    assert!(matches!(reloads, (Err(_), Err(_), Err(_))), "{reloads:?}");
+    let health = until(&client, "/health", |it| it["actors"]["gate-chain"] == "overdue").await;
+    assert_eq!(health["status"], "degraded");
+    assert_eq!(health["reason"], "reload of actor gate-chain is past its deadline");
+    until(&client, "/health", |it| it["status"] == "healthy").await;
+    assert_eq!(gates.waiting(), 0);
+    let tree = client.get("/actors").await.1.to_string();
+    assert!(tree.contains("reload is stuck past its deadline"), "{tree}");
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_wait_while_the_store_has_no_writer_and_its_actor_starts_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, settings) = (Arc::new(Store::open(dir.path(), 0).unwrap()), settings());
+    let actor = StoreActor { store: Arc::clone(&store) };
+    let make = move || actor.clone();
+    let (spec, _) = ChildSpec::actor("store", permanent(), SECOND, 1, &settings.metrics, make);
+    let root = support::root(&settings, vec![spec]).await;
+    // Takes the place of the actor's thread, and ends.
+    drop(store.restart_writer().unwrap());
+    tokio::time::timeout(20 * SECOND, store.flush()).await.unwrap().unwrap();
+    let failures = support::info(&root, "store").await.failures;
+    assert_eq!(failures[0].text, "the thread that writes the store ended");
+}
+
+#[tokio::test]
+async fn a_restart_of_the_ledger_reads_the_keys_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, settings) = (Arc::new(Store::open(dir.path(), 0).unwrap()), settings());
+    let (accounts, metrics) = (Accounts::default(), &settings.metrics);
+    let actor = LedgerActor {
+        accounts: accounts.clone(),
+        store: Arc::clone(&store),
+        membership: Default::default(),
+        meter: metrics.ledger(),
+        changing: Arc::default(),
+    };
+    let (spec, ledger) =
+        ChildSpec::actor("ledger", permanent(), SECOND, 8, metrics, move || actor.clone());
+    let root = support::root(&settings, vec![spec]).await;
+    let (digest, terms) = (domain_separated_digest(b"secret"), KeyTerms::default());
+    let mut batch = RowBatch::default();
+    batch.put(
+        RowTable::Keys,
+        "ann",
+        &AccessKey { name: "ann".into(), digest, terms, is_suspended: false },
+    );
+    store.write_rows(batch).await.unwrap();
+    accounts.identify(b"secret").unwrap_err();
+    inject_fault(&root, "ledger", Fault::Error).await;
+    assert_eq!(ledger.keys(soon()).await.unwrap().len(), 1);
+    accounts.identify(b"secret").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_of_edge_replaces_a_frozen_engine_of_pattern_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut config, folder) = (live::config(dir.path()), dir.path().join("encoder"));
+    fs::create_dir(&folder).unwrap();
+    for (name, bytes) in tiny_bert::files(false) {
+        let path = folder.join(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+    config.embedding.model = Some(folder.clone());
+    let node = node::start(config).await.unwrap();
+    let client = Client::new(node.address(), dir.path());
+    let recall = async || {
+        let (status, body) = client.post("/patterns/recall", &json!({ "query": "the rain" })).await;
+        assert_eq!(status, 200, "{body}");
+        engines(&folder)
+    };
+    let first = recall().await;
+    assert_eq!(first.len(), 1, "the model is in a process of its own");
+    send(Signal::STOP, &first);
+    client.post("/actors/edge/stop", &json!({ "kind": "error" })).await;
+    until(&client, "/actors", |_| !engines(&folder).contains(&first[0])).await;
+    assert_eq!(recall().await.len(), 1);
+    node.shutdown().await;
+}
