@@ -571,7 +571,7 @@ pub(super) struct ChaosArgs {
     /// Time between failures
     #[arg(long, value_name = "TIME", default_value = "200ms", value_parser = parse_duration)]
     pub(super) every: Duration,
-    /// Only this actor; can be given again [default: every one that has no children]
+    /// Only this actor, or an engine such as edge:MODEL; can be given again [default: every actor that has no children]
     #[arg(long, value_name = "NAME")]
     pub(super) actor: Vec<String>,
     /// Only this way to fail; can be given again [default: all but freeze]

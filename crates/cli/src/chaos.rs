@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::NodeClient;
-use crate::report::{ChaosReport, InjectedFault, ProbedEndpoint};
+use crate::report::{ChaosReport, InjectedFault, ProbedEndpoint, StreamCounts};
 
 /// Pause between two requests of one probe. The probes make some hundred requests a second, so
 /// that a restart of milliseconds is met by some of them and the machine is not the bottleneck.
@@ -39,7 +39,7 @@ pub(crate) struct ChaosPlan {
     pub duration: Duration,
     /// Time between failures.
     pub every: Duration,
-    /// Actors to choose from; empty is every one that has no children.
+    /// Actors and engines to choose from; empty is every actor that has no children.
     pub actors: Vec<String>,
     /// Ways to fail to choose from.
     pub kinds: Vec<Fault>,
@@ -77,16 +77,23 @@ pub(crate) async fn run(
         probes.spawn(probe(name, path, body, client.clone(), ended.clone()));
     }
 
+    let streams = tokio::spawn(probe_streams(client.clone(), ended.clone()));
+
     let started = Instant::now();
     let outcome = inject_fault(plan, &actors, client).await;
     let elapsed = started.elapsed();
     ended.cancel();
     let mut probes = probes.join_all().await;
+    let (streamed, streams) = streams.await.map_err(std::io::Error::other)?;
+    probes.push(streamed);
     probes.sort_by_key(|probe| probe.name);
     let faults = outcome?;
 
     // What was measured is worth reporting also when the node did not survive it.
-    let count = |tree: &Leaves| tree.values().map(|leaf| leaf.restarts).sum::<u64>();
+    let count = |tree: &Leaves| {
+        let counted = tree.iter().filter(|(name, _)| !is_process(name) || actors.contains(name));
+        counted.map(|(_, leaf)| leaf.restarts).sum::<u64>()
+    };
     let restarts = match client.get(&["actors"]).await {
         Ok(tree) => Some(count(&leaves(&tree)).saturating_sub(count(&before))),
         Err(error) => {
@@ -97,10 +104,10 @@ pub(crate) async fn run(
             None
         }
     };
-    Ok(ChaosReport { seed: plan.seed, elapsed, probes, faults, restarts })
+    Ok(ChaosReport { seed: plan.seed, elapsed, probes, streams, faults, restarts })
 }
 
-/// An actor without children, as the tree has it.
+/// An actor without children, or an engine or agent of one, as the tree has it.
 #[derive(Clone, Debug, PartialEq)]
 struct Leaf {
     is_running: bool,
@@ -115,6 +122,7 @@ fn leaves(tree: &Value) -> Leaves {
     let mut open = vec![&tree["actors"]];
     while let Some(actors) = open.pop() {
         for actor in actors.as_array().into_iter().flatten() {
+            open.push(&actor["processes"]);
             let children = &actor["children"];
             if children.as_array().is_some_and(|children| !children.is_empty()) {
                 open.push(children);
@@ -131,13 +139,22 @@ fn leaves(tree: &Value) -> Leaves {
     found
 }
 
+/// Engines and agents are named `ACTOR:NAME`.
+fn is_process(name: &str) -> bool {
+    name.contains(':')
+}
+
 fn chosen(plan: &ChaosPlan, leaves: &Leaves) -> Result<Vec<String>, CliError> {
     let known = || leaves.keys().cloned().collect::<Vec<_>>();
     if let Some(name) = plan.actors.iter().find(|name| !leaves.contains_key(*name)) {
         let known = known().join(", ");
         return Err(CliError::Usage(format!("no actor {name}; there are: {known}")));
     }
-    let actors = if plan.actors.is_empty() { known() } else { plan.actors.clone() };
+    let actors = if plan.actors.is_empty() {
+        known().into_iter().filter(|name| !is_process(name)).collect()
+    } else {
+        plan.actors.clone()
+    };
     if actors.is_empty() {
         return Err(CliError::Usage("the node has no actors".to_owned()));
     }
@@ -170,6 +187,57 @@ async fn probe(
         sleep(PROBE_PAUSE).await;
     }
     probe
+}
+
+/// Streams one answer after another until `ended`.
+async fn probe_streams(
+    client: NodeClient,
+    ended: CancellationToken,
+) -> (ProbedEndpoint, StreamCounts) {
+    let (mut probe, mut counts) =
+        (ProbedEndpoint::new("inference/stream"), StreamCounts::default());
+    while !ended.is_cancelled() {
+        let (asked, mut text) = (Instant::now(), String::new());
+        let failure = match stream(&client, &mut text).await {
+            Ok(answer) if answer["envelope"]["payload"]["text"] != text => {
+                Some("wrong text".to_owned())
+            }
+            Ok(answer) => {
+                let was_interrupted = u64::from(answer["envelope"]["payload"]["parts"].is_array());
+                counts.interrupted += was_interrupted;
+                counts.continued += was_interrupted;
+                None
+            }
+            Err(code) => Some(code),
+        };
+        counts.interrupted += u64::from(failure.is_some() && !text.is_empty());
+        probe.count(asked.elapsed(), failure);
+        sleep(PROBE_PAUSE).await;
+    }
+    (probe, counts)
+}
+
+/// Streams an answer into `text`, and returns it whole, or the code of its error.
+async fn stream(client: &NodeClient, text: &mut String) -> Result<Value, String> {
+    let code = |body: &Value| body["code"].as_str().unwrap_or("no code").to_owned();
+    let failed = |error| match error {
+        CliError::Refused { body, .. } => code(&body),
+        _ => "no connection".to_owned(),
+    };
+    let body =
+        json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
+    let mut events =
+        client.stream(&["inference", "generate"], &body, PROBE_WAIT).await.map_err(failed)?;
+    while let Some(event) = events.next().await.map_err(failed)? {
+        let data: Value = serde_json::from_str(&event.data).map_err(|_| "no JSON")?;
+        match event.name.as_str() {
+            "token" => text.push_str(data["text"].as_str().unwrap_or_default()),
+            "done" => return Ok(data),
+            "error" => return Err(code(&data)),
+            _ => {}
+        }
+    }
+    Err("no end".to_owned())
 }
 
 async fn inject_fault(

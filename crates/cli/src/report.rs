@@ -38,6 +38,15 @@ impl ProbedEndpoint {
     }
 }
 
+/// Streams that a fault met in mid-answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StreamCounts {
+    /// Those that had text when their backend or the router failed.
+    pub interrupted: u64,
+    /// Those of them that went on to a signed answer with exactly the streamed text.
+    pub continued: u64,
+}
+
 /// One actor that was made to fail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct InjectedFault {
@@ -58,6 +67,8 @@ pub(crate) struct ChaosReport {
     pub elapsed: Duration,
     /// The endpoints that were called.
     pub probes: Vec<ProbedEndpoint>,
+    /// The streams among them.
+    pub streams: StreamCounts,
     /// The failures.
     pub faults: Vec<InjectedFault>,
     /// Restarts that the node counted; `None` if it could not be asked at the end.
@@ -125,6 +136,7 @@ impl ChaosReport {
             "clean": self.is_clean(),
             "restarts": self.restarts,
             "probes": probes,
+        "streams": { "interrupted": self.streams.interrupted, "continued": self.streams.continued },
             "faults": faults,
         })
     }
@@ -150,6 +162,11 @@ impl ChaosReport {
             faults.push(row);
         }
         let mut text = format!("{}\n{}\n", table(&probes), table(&faults));
+        let StreamCounts { interrupted, continued } = self.streams;
+        let _ = writeln!(
+            text,
+            "{interrupted} streams interrupted in mid-answer, {continued} continued"
+        );
         let restarts = match self.restarts {
             Some(restarts) => format!("{restarts} restarts counted"),
             None => "the node did not answer at the end".to_owned(),
@@ -208,6 +225,7 @@ mod tests {
             seed: 7,
             elapsed: ms(1500),
             probes: vec![probe],
+            streams: StreamCounts { interrupted: 3, continued: 2 },
             faults: vec![fault(recovered), fault(Some(ms(4)))],
             restarts: Some(2),
         }
@@ -241,6 +259,7 @@ health       2      1       1.0ms  3.0ms  3.0ms  DOWN 1
 ACTOR     KIND  FAULTS  RECOVERED  P50    P99    MAX
 identity  kill  2       1          4.0ms  4.0ms  4.0ms
 
+3 streams interrupted in mid-answer, 2 continued
 2 failures made, 2 restarts counted, in 1.5 s (seed 7)
 ";
         assert_eq!(report(Some("DOWN"), None).to_text(), expected);
