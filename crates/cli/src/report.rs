@@ -136,7 +136,7 @@ impl ChaosReport {
             "clean": self.is_clean(),
             "restarts": self.restarts,
             "probes": probes,
-        "streams": { "interrupted": self.streams.interrupted, "continued": self.streams.continued },
+            "streams": { "interrupted": self.streams.interrupted, "continued": self.streams.continued },
             "faults": faults,
         })
     }

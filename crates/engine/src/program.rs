@@ -40,7 +40,7 @@ use crate::{build_id, threads};
 /// The first argument of a program that is to be an engine.
 const ARGUMENT: &str = "built-in-engine";
 
-/// What it is to do: look into files, list the control tokens of one, identify an embedder, run a model, or convert one.
+/// Subcommands: look into files, list the control tokens of one, identify an embedder, run a model, or convert one.
 const INSPECT: &str = "inspect";
 const INSPECT_FOR_SERVER: &str = "inspect-for-llama-server";
 const CONTROL_TOKENS: &str = "control-tokens";

@@ -59,7 +59,7 @@ impl Drop for EdgeState {
     }
 }
 
-/// What the work of one incarnation shares.
+/// Handle to the loaded models, cloned into each task of one incarnation.
 #[derive(Clone, Debug)]
 struct EdgeService {
     cache: Arc<ModelCache>,

@@ -47,6 +47,7 @@ pub(super) struct MemberWaits {
     pub(super) has_standby: bool,
 }
 
+/// Silent intervals of [`WORK_HEARTBEAT`] after which a member with a standby is given up.
 const HEARTBEATS_MISSED_MAX: u32 = 4;
 
 /// How long the new key of a member is waited for, and the time between two looks.

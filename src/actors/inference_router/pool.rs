@@ -30,8 +30,7 @@ use crate::metrics::{AnswerFigures, InferenceMeter, Metrics, RoutingMeter};
 /// How often a request that waits is told its place in the queue.
 const PLACE_EVERY: Duration = Duration::from_secs(1);
 
-/// Shared by the requests of one incarnation; cheap to clone. They take its lock for a microsecond or so, where a
-/// message would cost a task switch.
+/// Shared by the requests of one incarnation; cheap to clone. A lock avoids the task switch of a message.
 #[derive(Clone, Debug)]
 pub(super) struct BackendPool(Arc<PoolInner>);
 

@@ -171,7 +171,7 @@ pub struct Part {
     pub backend: String,
     /// Node id of the member, if it is one.
     pub node_id: Option<String>,
-    /// Its model and engine.
+    /// Model and engine that generated the part.
     pub producer: Producer,
     /// UTF-8 bytes of its text. The parts' texts in order are the answer's.
     pub text_bytes: usize,
@@ -202,7 +202,7 @@ impl Part {
     }
 }
 
-/// What was streamed to a caller, and who produced it.
+/// The text streamed to a caller so far, with the producer of each part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Transcript {
     sent: Prefix,

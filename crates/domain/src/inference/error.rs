@@ -125,10 +125,10 @@ pub enum BackendError {
         /// What became of it.
         reason: String,
     },
-    /// It is another machine, which left in the middle of its answer; says which and how.
+    /// A member left in the middle of its answer. The text names it and the cause.
     #[error("{0}")]
     PeerLeft(String),
-    /// It is another machine, whose answer is not believed; says which and why.
+    /// A member's answer failed verification. The text names it and the reason.
     #[error("{0}")]
     PeerFailed(String),
     /// It failed while generating.

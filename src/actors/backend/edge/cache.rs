@@ -54,7 +54,7 @@ const TIMING_WAIT: Duration = Duration::from_secs(120);
 const RELOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// Settings, and facts about files by their stamps. All incarnations share them: reading headers, listing GPUs and
-/// hashing weights again would more than double the pause of a restart. Failures are forgotten at each start.
+/// hashing weights again would prolong the pause of a restart. Failures are forgotten at each start.
 #[derive(Debug)]
 pub(super) struct ModelFiles {
     catalogue: LocalModels,
