@@ -18,7 +18,7 @@ use bizra_backends::models::tuning::file_rewrite_prompt;
 use bizra_config::{Config, Engine, SpeculativeDecoding};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{EmbeddedNode, start, start_embedded};
 use futures_util::future::try_join_all;
@@ -54,7 +54,7 @@ impl BenchTarget {
             Self::Direct(server) => generate_text(&**server, &request, Timestamp::now()).await?,
             Self::Node(node) => {
                 let until = Deadline::after(Duration::from_secs(600));
-                let (id, client) = ("bench".to_owned(), ClientAddr::V4(1));
+                let (id, client) = ("bench".to_owned(), ClientIdentity::V4(1));
                 let inference = &node.handles().inference;
                 let answer = inference.generate(until, id, client, Box::new(request), None, None);
                 answer.await??.generated.text

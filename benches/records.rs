@@ -14,8 +14,8 @@ use bizra_domain::inference::fairness::RecentClientUsage;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::inference::route::{BackendLoad, RouteCandidate, RouteStep};
 use bizra_domain::inference::{Tier, route};
-use bizra_domain::ledger::{KeyTerms, LOCAL, Usage, UsageEstimate};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::ledger::{ApiKeyLimits, LOCAL, Usage, UsageEstimate};
+use bizra_domain::rate::ClientIdentity;
 use bizra_omega::actors::hunter;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{ConsensusEvent, Event, EventBus, InferenceEvent};
@@ -56,7 +56,7 @@ fn request(words: usize) -> bizra_domain::inference::InferenceRequest {
 }
 
 /// Seals envelopes alternately with and without a budget reservation and a charge.
-async fn charges(node: &ActorHandles, keys: &[ClientAddr]) {
+async fn charges(node: &ActorHandles, keys: &[ClientIdentity]) {
     let seal = async |is_paid: bool| {
         let number = getrandom::u64().unwrap();
         let (key, mut bill) = (keys[number as usize % KEYS], None);
@@ -68,7 +68,7 @@ async fn charges(node: &ActorHandles, keys: &[ClientAddr]) {
                     UsageEstimate { model: None, input_max: 9, output_max: 9 },
                 )
                 .await;
-            bill = Some(Box::new(hold.unwrap().create_bill(
+            bill = Some(Box::new(hold.unwrap().create_usage_charge(
                 LOCAL,
                 "m",
                 Usage::for_request(9, 0, 9, Duration::ZERO),
@@ -98,7 +98,7 @@ async fn charges(node: &ActorHandles, keys: &[ClientAddr]) {
     }
 }
 
-async fn many_keys(node: &ActorHandles, keys: &[ClientAddr]) {
+async fn many_keys(node: &ActorHandles, keys: &[ClientIdentity]) {
     let caller = async |first: usize| {
         let mut tokens = vec![0; KEYS];
         for number in (first..100_000).step_by(64) {
@@ -158,9 +158,9 @@ fn shares() {
                 else {
                     continue;
                 };
-                doors[at].admit(ClientAddr::V6(turn as u64), Duration::MAX);
+                doors[at].admit(ClientIdentity::V6(turn as u64), Duration::MAX);
                 offers[at].status.load = doors[at].load_factor();
-                placed.push((ClientAddr::V6(turn as u64), at));
+                placed.push((ClientIdentity::V6(turn as u64), at));
             }
             for (client, at) in placed {
                 shares.record_request_cost(client, at, 1.0);
@@ -234,7 +234,7 @@ async fn main() {
     let node = node::start_embedded(config).await.unwrap();
     let mut keys = Vec::new();
     for name in 0..KEYS {
-        let terms = KeyTerms { tokens_per_day: Some(1 << 30), ..KeyTerms::default() };
+        let terms = ApiKeyLimits { tokens_per_day: Some(1 << 30), ..ApiKeyLimits::default() };
         let made = node
             .handles()
             .ledger

@@ -106,6 +106,7 @@ pub mod http {
     pub mod auth;
     mod backends;
     mod body;
+    mod bundle;
     mod chain;
     mod constitution;
     mod decisions;
@@ -138,6 +139,7 @@ pub mod http {
     mod peers;
     mod preferences;
     pub mod proxies;
+    pub mod question;
     pub mod rate;
     pub mod request_id;
     mod request_log;

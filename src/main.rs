@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use bizra_config::{Config, ConfigValueSources};
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::threads;
+use bizra_omega::http::question::print_candidate_questions;
 use bizra_omega::logging;
 use bizra_omega::node::{self, StartError};
 use bizra_os::open_files;
-use bizra_terminal::args::{NodeArgs, environment};
+use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, environment};
 use bizra_terminal::fetch::resolve_startup_model;
 use bizra_terminal::passphrase;
 use clap::Parser;
@@ -34,6 +35,10 @@ const WATCHDOG_INTERVAL_MIN: Duration = Duration::from_millis(10);
 fn main() -> ExitCode {
     if let Some(code) = bizra_engine::program::run_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
+    }
+    if std::env::args_os().nth(1).is_some_and(|it| it == PARSE_REQUEST_ARGUMENT) {
+        return print_candidate_questions()
+            .map_or_else(|error| report_usage_error(&error.to_string()), |()| ExitCode::SUCCESS);
     }
     let code = run_node_from_args();
     logging::shutdown();

@@ -19,7 +19,7 @@ use bizra_gates::constitution::Constitution;
 use bizra_gates::redaction::Redactor;
 use bizra_os::machine::free_bytes;
 use bizra_os::{clock, process};
-use bizra_p2p::link::PeerSlot;
+use bizra_p2p::link::PeerRoutingEntry;
 use bizra_p2p::membership::Membership;
 use bizra_proof::envelope::ImplausibleSystemClock;
 use bizra_proof::replay::ReplayWindowLimits;
@@ -300,7 +300,7 @@ async fn start_actors<T>(
         inference_children.push(child);
     }
 
-    let places = PeerSlot::create_empty_slots();
+    let places = PeerRoutingEntry::create_empty_slots();
     for place in places.clone() {
         let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(place));
         backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, is_shared: false, addr });
@@ -600,7 +600,7 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
         (None, Some(_)) => {
             "this node's database is a copy, so consensus is disabled and it lacks API key revocations made since; see: bizra restore --help"
         }
-        (None, None) => ImplausibleSystemClock::as_str(store.clock_fault()?),
+        (None, None) => ImplausibleSystemClock::as_str(store.implausible_clock_reading()?),
     };
     Some(remark.to_owned())
 }

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use bizra_domain::inference::answer::{GenerationEndEvent, ServerError};
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::request::MODEL_CHARS_MAX;
+use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, TimeoutStage, estimate,
@@ -162,6 +164,8 @@ impl BackendAnswer {
             mut logprobs,
             stop_sequence,
             vectors,
+            token_texts,
+            model: served_model,
         } = self.end;
         assign_call_ids(&mut calls);
         // The server may have been asked for more top logprobs than the client requested.
@@ -181,7 +185,13 @@ impl BackendAnswer {
             calls,
             logprobs,
             vectors,
+            token_texts,
             sampling: None,
+            // A node's own engine has one model, which it names by its path.
+            served_model: served_model
+                .filter(|it| engine.is_none() && !it.is_empty() && !is_same_model(it, &model))
+                .map(|it| format!("{it:.MODEL_CHARS_MAX$}")),
+            converted_from: Vec::new(),
             model,
             model_digest,
             engine,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bizra_gates::gate::{ContentMetadata, ContentType, GateInput};
 use bizra_gates::profile::GateProfile;
+use bizra_proof::answer::ConversationLink;
 use bizra_proof::envelope::log::PAGE_MAX;
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope, SealError,
@@ -22,7 +23,7 @@ use bizra_proof::replay::{Nonce, ReplayError, ReplayWindow, ReplayWindowLimits};
 use bizra_proof::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
 use bizra_store::{AppendOutcome, NonceCheckResult, Store, StoreError};
 use bytes::Bytes;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tracing::warn;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
@@ -49,6 +50,9 @@ const LARGE_BYTES: usize = 16 << 10;
 
 /// Maximum attempts to sign an envelope. Signing is retried if a user changes the active key in the meantime.
 const SIGN_ATTEMPTS_MAX: usize = 3;
+
+/// Number of a conversation's latest turns among which a retried envelope is recognized.
+const RETRIED_TURNS_MAX: usize = 64;
 
 /// Timeout for fetching the active key from the identity actor at startup. On timeout, the first envelope fetches it.
 const KEY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -136,11 +140,13 @@ impl Actor for EnvelopeActor {
                 service.publish_verified(&report, id, false);
                 reply.send(report);
             }),
-            EnvelopeMsg::VerifyMany { items, reply } => context.spawn_reply(reply, async move {
-                let reports = service.verify_many(items).await;
-                service.record_verification_metrics(&reports);
-                reports
-            }),
+            EnvelopeMsg::VerifyMany { items, requires_fresh, reply } => {
+                context.spawn_reply(reply, async move {
+                    let reports = service.verify_many(items, requires_fresh).await;
+                    service.record_verification_metrics(&reports);
+                    reports
+                })
+            }
             EnvelopeMsg::Consume { bytes, reply } => context.spawn_uncancellable(async move {
                 let (report, id) = service.verify_and_consume_nonce(bytes, deadline).await;
                 service.publish_verified(&report, id, true);
@@ -149,6 +155,12 @@ impl Actor for EnvelopeActor {
             EnvelopeMsg::Find { id, reply } => context.spawn(async move {
                 reply.send(service.find(id).await);
             }),
+            EnvelopeMsg::Turns { conversation, count, reply } => {
+                context.spawn_reply(reply, async move {
+                    let turns = service.conversation_turns(conversation, count).await?;
+                    Ok(turns.into_iter().map(|(_, head)| head.id).collect())
+                })
+            }
             EnvelopeMsg::Log { page, reply } => context.spawn(async move {
                 reply.send(service.list_log_page(page).await);
             }),
@@ -173,10 +185,21 @@ impl Actor for EnvelopeActor {
 impl EnvelopeService {
     async fn create(
         &self,
-        draft: EnvelopeDraft,
+        mut draft: EnvelopeDraft,
         charge: Option<Box<PendingUsageCharge>>,
         deadline: Deadline,
     ) -> Result<SealedEnvelope, SealError> {
+        // An agent sends several requests at once, so turns are numbered in the order in which they are stored.
+        let (mut turn, mut _conversation_lock) = (None, None);
+        if let Some(conversation) = charge.as_ref().and_then(|it| it.conversation.as_deref()) {
+            _conversation_lock = Some(self.store.lock_conversation(conversation).await);
+            let turns = self.conversation_turns(conversation.to_owned(), RETRIED_TURNS_MAX).await?;
+            // A retry of a stored envelope must sign the same link again.
+            let newer =
+                turns.iter().position(|(_, head)| head.id == draft.id).map_or(0, |at| at + 1);
+            let link = ConversationLink::after(conversation, turns.get(newer));
+            (turn, draft.payload["conversation"]) = (Some(link.turn), json!(link));
+        }
         let key = match self.key.load_full() {
             Some(key) => *key,
             None => {
@@ -189,7 +212,7 @@ impl EnvelopeService {
             spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
         let (head, id) = (sealed.head, sealed.head.id);
-        let attribution = charge.as_ref().map(|bill| bill.attribution());
+        let attribution = charge.as_ref().map(|bill| bill.attribution(turn));
         let appended =
             self.store.append_envelope(head, entry, sealed.to_bytes(), attribution).await;
         match appended.map_err(map_write_error)? {
@@ -256,7 +279,7 @@ impl EnvelopeService {
         }
     }
 
-    async fn verify_many(&self, items: Vec<Bytes>) -> Vec<VerifyReport> {
+    async fn verify_many(&self, items: Vec<Bytes>, requires_fresh: bool) -> Vec<VerifyReport> {
         let bytes: usize = items.iter().map(Bytes::len).sum();
         if items.len() > BATCH_MAX || bytes > BATCH_BYTES_MAX {
             let mut report = VerifyReport::default();
@@ -266,7 +289,8 @@ impl EnvelopeService {
             report.record_failure("batch", RejectCode::RejectQuota, error);
             return vec![report; items.len()];
         }
-        let (store, options) = (Arc::clone(&self.store), VerifyOptions::default());
+        let (store, options) =
+            (Arc::clone(&self.store), VerifyOptions { requires_fresh, ..VerifyOptions::default() });
         // Use the same timestamp for the whole batch.
         let now_ms = (self.now_ms)();
         batch::verify_all(items, move |bytes| {
@@ -427,12 +451,26 @@ impl EnvelopeService {
 
     async fn find(&self, id: EnvelopeId) -> Result<Option<LoggedEnvelope>, SealError> {
         let find = move |store: &Store| {
-            Ok((store.find_envelope_head(id)?, store.find_envelope(id)?, store.envelope_owner(id)?))
+            Ok((
+                store.find_envelope_head(id)?,
+                store.find_envelope(id)?,
+                store.envelope_owner(id)?,
+                store.envelope_salt(id)?,
+            ))
         };
-        let (head, bytes, owner) =
+        let (head, bytes, owner, salt) =
             self.store.run_blocking(find).await.map_err(unavailable_error)?;
         let envelope = bytes.map(|bytes| parse_logged_envelope(id, &bytes)).transpose()?;
-        Ok(head.map(|head| LoggedEnvelope { head, envelope, owner }))
+        Ok(head.map(|head| LoggedEnvelope { head, envelope, owner, salt }))
+    }
+
+    async fn conversation_turns(
+        &self,
+        conversation: String,
+        count: usize,
+    ) -> Result<Vec<(u64, EnvelopeSummary)>, SealError> {
+        let read = move |store: &Store| store.conversation_turns(&conversation, count);
+        self.store.run_blocking(read).await.map_err(unavailable_error)
     }
 
     async fn signed_log_checkpoint(

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
-use bizra_p2p::link::PeerSlot;
+use bizra_p2p::link::PeerRoutingEntry;
 use bizra_p2p::membership::Membership;
 use bizra_store::Store;
 use members::GossipService;
@@ -54,7 +54,7 @@ pub struct GossipActor {
     /// Publishes the network handle and the roster to other actors.
     pub membership: Membership,
     /// Backend slots of the router, each of which can hold one member that serves models.
-    pub peer_slots: Vec<PeerSlot>,
+    pub peer_slots: Vec<PeerRoutingEntry>,
     /// Backend for the node's own models, which spot-check the answers of other members.
     pub edge: Addr<BackendMsg>,
     /// Installed models, which members may be allowed to copy.
@@ -97,7 +97,7 @@ impl Actor for GossipActor {
             connected: view.is_connected,
             peers: view.peers.len(),
         }));
-        let (reports, answers) = PeerSlot::subscribe_to_answer_checks(&self.peer_slots);
+        let (reports, answers) = PeerRoutingEntry::subscribe_to_answer_checks(&self.peer_slots);
         let tasks = [
             tokio::spawn(Arc::clone(&federation).run_gossip_loop(reports)),
             tokio::spawn(Arc::clone(&federation).spot_check_peer_answers(answers)),

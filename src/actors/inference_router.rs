@@ -31,13 +31,14 @@ use bizra_domain::inference::{
 use bizra_domain::ledger::{
     LOCAL, OWNER, Usage, UsageEstimate, client_data_owner_id, member_account_name,
 };
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
 use bizra_gates::redaction::Redactor;
-use bizra_p2p::link::PeerSlot;
+use bizra_p2p::link::PeerRoutingEntry;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
+use bizra_proof::question::Salt;
 use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
@@ -51,7 +52,7 @@ use crate::actors::inference_router::output::AnswerForOutputGates;
 use crate::actors::inference_router::peer::MemberTimeouts;
 use crate::actors::inference_router::plan::RoutePlan;
 use crate::actors::inference_router::pool::BackendPool;
-use crate::actors::inference_router::proof::{AnswerEnvelopeInputs, RefusalEnvelopeInputs};
+use crate::actors::inference_router::proof::{AnswerRoute, EnvelopeInputs, random_bytes};
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
 use crate::messages::backend::BackendMsg;
@@ -113,7 +114,7 @@ pub enum BackendAddr {
     /// Backend actor on this node.
     Actor(Addr<BackendMsg>),
     /// Federation member that currently occupies this backend slot.
-    Peer(PeerSlot),
+    Peer(PeerRoutingEntry),
 }
 
 impl From<Addr<BackendMsg>> for BackendAddr {
@@ -316,7 +317,7 @@ pub struct RouterService {
 #[derive(Debug)]
 struct GenerationJob {
     request_id: String,
-    client: ClientAddr,
+    client: ClientIdentity,
     request: Box<InferenceRequest>,
     envelope_id: Option<EnvelopeId>,
     events: GenerationEndEventGuard,
@@ -550,7 +551,7 @@ impl RouterService {
     async fn reserve_budget(
         &self,
         request: &mut InferenceRequest,
-        client: ClientAddr,
+        client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<Arc<TokenBudgetHold>, InferenceError> {
         if request.model.is_none()
@@ -659,7 +660,16 @@ impl RouterService {
         let step = || deadline.capped_to_timeout(STEP_TIMEOUT);
         let planned = match &mut job.planned {
             Some(planned) => planned,
-            none => none.insert(self.check_and_plan(request, hold, deadline).await?),
+            none => {
+                // A member sends its own salt, or none if it cannot verify a salted hash.
+                if !request.is_from_peer {
+                    request.salt = Some(Salt(random_bytes()?));
+                }
+                // 31 bits, which every server accepts.
+                let seed = u32::from_le_bytes(random_bytes()?) >> 1;
+                log.default_seed = request.is_sampled().then_some(seed.into());
+                none.insert(self.check_and_plan(request, hold, deadline).await?)
+            }
         };
         let (tier, generated) = match &mut job.generated {
             Some(generated) => generated,
@@ -711,13 +721,32 @@ impl RouterService {
                     completion_tokens,
                     duration,
                 );
-                none.insert(Box::new(hold.create_bill(&log.machine, &generated.model, usage)))
+                // A suffix without letters is the date of a snapshot, as in gpt-4o-2024-08-06.
+                let is_other_model = |served: &&String| {
+                    served
+                        .strip_prefix(&generated.model)
+                        .is_none_or(|suffix| suffix.contains(char::is_alphabetic))
+                };
+                if let Some(served) = generated.served_model.as_ref().filter(is_other_model) {
+                    warn!(
+                        actor = NAME,
+                        request_id,
+                        requested = generated.model,
+                        served,
+                        "a model server answered with another model"
+                    );
+                }
+                let bill = hold.create_usage_charge(&log.machine, &generated.model, usage);
+                none.insert(Box::new(bill.for_answer_to(request)))
             }
         };
         bill.clone().charge_on_drop();
         if tier != Tier::Edge && request.cache_salt.is_some() {
             // A model server may share its cache between accounts, and a hit would confirm another user's prompt.
             generated.cached_tokens = None;
+        }
+        if let Some(used) = generated.sampling.take() {
+            request.sampling = *used;
         }
         generated.prune_tool_calls(request);
         // With a prefix, only the member that has the whole answer can validate its format.
@@ -745,17 +774,18 @@ impl RouterService {
                         deadline,
                     )
                     .await;
+                let inputs = EnvelopeInputs {
+                    request_id,
+                    id: *envelope_id,
+                    request,
+                    generated,
+                    egress: &log.egress,
+                };
                 let (output, _) = match judged {
                     Err(InferenceError::Refused { code, mut reason, receipt }) => {
-                        let refusal = RefusalEnvelopeInputs {
-                            request_id,
-                            id: *envelope_id,
-                            request,
-                            generated,
-                            egress: &log.egress,
-                            receipt: &receipt,
-                        };
-                        if let Some(id) = self.create_refusal_envelope(refusal, bill, step()).await
+                        if let Some(id) = self
+                            .create_refusal_envelope(inputs.refusal_draft(&receipt), bill, step())
+                            .await
                         {
                             reason = format!("{reason}. The refusal is recorded in {id}");
                         }
@@ -763,23 +793,16 @@ impl RouterService {
                     }
                     judged => judged?,
                 };
-                if let Some(used) = generated.sampling.take() {
-                    request.sampling = *used;
-                }
-                let proof = AnswerEnvelopeInputs {
-                    request_id,
-                    id: *envelope_id,
-                    request,
+
+                let route = AnswerRoute {
                     tier,
                     is_degraded,
                     attempts: &log.done,
-                    generated,
                     parts: log.transcript.segments(),
-                    egress: &log.egress,
-                    input: &planned.input,
-                    output: &output,
                 };
-                none.insert(GateApprovedAnswer { draft: Box::new(proof.envelope_draft()?), output })
+                let draft =
+                    Box::new(inputs.answer_draft(&route, planned.input.iter().chain(&output))?);
+                none.insert(GateApprovedAnswer { draft, output })
             }
         };
         if let Some(progress) = &progress
@@ -802,6 +825,7 @@ impl RouterService {
             SealError::Full(reason) => InferenceError::DiskFull(reason),
         })?;
         Ok(SealedAnswer {
+            salt: request.salt,
             requested_tier: request.tier,
             tier,
             is_degraded,
@@ -820,11 +844,11 @@ impl RouterService {
     /// signing fails.
     async fn create_refusal_envelope(
         &self,
-        refusal: RefusalEnvelopeInputs<'_>,
+        draft: Result<EnvelopeDraft, InferenceError>,
         usage_charge: &PendingUsageCharge,
         deadline: Deadline,
     ) -> Option<EnvelopeId> {
-        let draft = Box::new(refusal.envelope_draft().ok()?);
+        let draft = Box::new(draft.ok()?);
         let create = |reply| EnvelopeMsg::Create {
             draft: draft.clone(),
             bill: Some(Box::new(usage_charge.clone())),
@@ -838,7 +862,7 @@ impl RouterService {
         &self,
         request: &InferenceRequest,
         reason: String,
-        client: ClientAddr,
+        client: ClientIdentity,
         deadline: Deadline,
     ) -> String {
         // For a forced tool call, being trained for tool calling is not sufficient.
@@ -922,7 +946,7 @@ const DISCARD_ADVICE: &str = " Discard the text streamed so far: it is not signe
 fn redact_error(
     error: InferenceError,
     request_id: &str,
-    client: ClientAddr,
+    client: ClientIdentity,
     accounts: &ClientAccounts,
 ) -> InferenceError {
     if !client.is_api_key_or_member() {

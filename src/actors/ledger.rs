@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
-    KEY_PREFIX, KeyTerms, LedgerEntry, MEMBER, RETENTION_DAYS, SUPPLY, StoredApiKey, Usage,
+    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER, RETENTION_DAYS, SUPPLY, StoredApiKey, Usage,
     UsageReceipt, day_number, member_account_name,
 };
 use bizra_os::clock;
@@ -101,7 +101,11 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
-    async fn create_key(&self, name: String, limits: KeyTerms) -> Result<CreatedKey, LedgerError> {
+    async fn create_key(
+        &self,
+        name: String,
+        limits: ApiKeyLimits,
+    ) -> Result<CreatedKey, LedgerError> {
         let mut drawn = [0; 24];
         getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));

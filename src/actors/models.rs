@@ -23,7 +23,7 @@ use bizra_domain::model_store::pulls::{
 };
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
-use bizra_p2p::link::PeerSlot;
+use bizra_p2p::link::PeerRoutingEntry;
 use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
@@ -98,7 +98,7 @@ impl ModelsActor {
     /// If the catalogue cannot be read.
     pub fn from_config(
         config: &Config,
-        members: Vec<PeerSlot>,
+        members: Vec<PeerRoutingEntry>,
         events: EventBus,
         meter: ModelPullMeter,
     ) -> Result<Self, ModelStoreError> {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_engine::program::pdf_text_command;
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +29,7 @@ pub type PdfText = Result<Arc<str>, &'static str>;
 pub struct PdfReader {
     permits: Semaphore,
     /// Single-permit semaphore of each client with a running or queued extraction.
-    client_permits: Mutex<HashMap<ClientAddr, Weak<Semaphore>>>,
+    client_permits: Mutex<HashMap<ClientIdentity, Weak<Semaphore>>>,
     /// Extraction results by PDF digest, least recently used first.
     cache: Mutex<VecDeque<(Digest, PdfText)>>,
 }
@@ -49,7 +49,12 @@ impl PdfReader {
     ///
     /// # Errors
     /// When the file is damaged, encrypted or only images, or its extraction exceeds a limit.
-    pub async fn extract_text(&self, pdf: &[u8], client: ClientAddr, deadline: Instant) -> PdfText {
+    pub async fn extract_text(
+        &self,
+        pdf: &[u8],
+        client: ClientIdentity,
+        deadline: Instant,
+    ) -> PdfText {
         let key = domain_separated_digest(pdf);
         if let Some(text) = self.cached(key) {
             return text;
@@ -74,7 +79,7 @@ impl PdfReader {
         timeout_at(deadline, read).await.unwrap_or(Err("PDF text extraction timed out"))
     }
 
-    fn client_semaphore(&self, client: ClientAddr) -> Arc<Semaphore> {
+    fn client_semaphore(&self, client: ClientIdentity) -> Arc<Semaphore> {
         let mut turns = self.client_permits.lock().unwrap_or_else(PoisonError::into_inner);
         turns.retain(|_, turn| turn.strong_count() > 0);
         let turn = turns

@@ -10,6 +10,7 @@ use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use hyper::HeaderMap;
+use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -223,11 +224,15 @@ pub(super) async fn count_tokens(
 /// them.
 const CLIENT_TOOL_PREFIXES: [&str; 4] = ["bash_", "text_editor_", "computer_", "memory_"];
 
+/// Request header by which Claude Code is recognized.
+pub(super) const X_CLAUDE_CODE_SESSION_ID: HeaderName =
+    HeaderName::from_static("x-claude-code-session-id");
+
 /// Prefix of Claude Code's first system block. The line changes with each request and would defeat the prompt cache.
 const BILLING_HEADER: &str = "x-anthropic-billing-header:";
 
 /// Parses a request body. Also returns whether the client wants the reasoning in the response.
-fn parse_request(
+pub(super) fn parse_request(
     body: Value,
     headers: &HeaderMap,
     documents: &ExtractedPdfTexts,
@@ -275,7 +280,7 @@ fn parse_request(
     }
     // Claude Code appends the next input to a rejected message, so that message would be rejected forever.
     let new_input = trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str()))
-        .filter(|_| !headers.contains_key("x-claude-code-session-id"));
+        .filter(|_| !headers.contains_key(X_CLAUDE_CODE_SESSION_ID));
     for (index, message) in request.messages.into_iter().enumerate() {
         let (breakpoint, reasoning_blocks) = (
             last_cache_breakpoint(&message.content),

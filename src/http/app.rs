@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::inference::ModelInfo;
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
@@ -102,7 +102,7 @@ impl AppState {
     /// If the router is busy or down.
     pub(super) async fn allowed_models(
         &self,
-        client: ClientAddr,
+        client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<Vec<ModelInfo>, ApiError> {
         let mut models = self.handles.inference.models(deadline).await?;
@@ -136,7 +136,7 @@ impl AppState {
     }
 
     /// Resolves credentials to a client: an API key holder, the owner (identified by IP address), or
-    /// [`ClientAddr::Anonymous`].
+    /// [`ClientIdentity::Anonymous`].
     ///
     /// # Errors
     /// 401 for an invalid API key.
@@ -144,11 +144,11 @@ impl AppState {
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
-    ) -> Result<ClientAddr, ApiError> {
+    ) -> Result<ClientIdentity, ApiError> {
         Ok(match api_key(headers) {
             Some(secret) => self.handles.accounts.authenticate(secret)?,
             None if self.auth.authorize_caller(AccessClass::Privileged, peer, headers).is_err() => {
-                ClientAddr::Anonymous
+                ClientIdentity::Anonymous
             }
             None => peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.0.ip()).into(),
         })
@@ -248,13 +248,13 @@ impl FromRequestParts<AppState> for ClientTimeout {
 
 /// Extractor for the client that [`AppState::identify_client`] resolved. Work is scheduled fairly between these clients.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct IdentifiedClient(pub(super) ClientAddr);
+pub(super) struct IdentifiedClient(pub(super) ClientIdentity);
 
 impl FromRequestParts<AppState> for IdentifiedClient {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &AppState) -> Result<Self, Infallible> {
-        Ok(parts.extensions.get::<Self>().copied().unwrap_or(Self(ClientAddr::Anonymous)))
+        Ok(parts.extensions.get::<Self>().copied().unwrap_or(Self(ClientIdentity::Anonymous)))
     }
 }
 

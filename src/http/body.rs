@@ -122,8 +122,8 @@ pub(super) async fn buffer_json_body(
         return Ok(request);
     }
     let body = std::mem::take(request.body_mut());
-    let bytes_max =
-        if shape == ErrorFormat::Native { limits.body_bytes_max } else { limits.prompt_bytes_max };
+    let has_prompt = shape != ErrorFormat::Native || request.uri().path().ends_with("/bundle");
+    let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);
     request.extensions_mut().insert(BufferedBodyMarker);

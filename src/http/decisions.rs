@@ -68,8 +68,8 @@ pub(in crate::http) struct DecisionRequest {
 pub(in crate::http) struct DecisionAnswers {
     /// The model that answered.
     model: String,
-    /// Answers by question name. For a yes/no question (type `noul`), the probability of yes; for other types, the
-    /// probability of each key or level, and the result derived from them.
+    /// Answers, keyed by question name. For a yes/no question (the API calls this type `noul`), the probability of yes. For
+    /// a multiple choice or a rating, the probability of each option, with the likeliest choice or the expected rating.
     #[schema(value_type = AnyJson)]
     answers: Value,
     /// Token usage: `input_tokens` counts the input; `output_tokens` is 0.

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bizra_domain::rate::ClientIdentity;
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::adapters::pdf::PdfText;
+use crate::adapters::pdf::{PdfReader, PdfText};
 use crate::http::generation::GenerationRequestContext;
 
 /// Maximum number of distinct files read per request: half the capacity of the PDF cache.
@@ -30,6 +31,11 @@ impl ExtractedPdfTexts {
         body: &Value,
         GenerationRequestContext { app, client, .. }: &GenerationRequestContext,
     ) -> Self {
+        Self::extract(body, app.pdf_reader(), *client).await
+    }
+
+    /// As [`Self::extract_from_request`], for a body that is not being served.
+    pub(super) async fn extract(body: &Value, reader: &PdfReader, client: ClientIdentity) -> Self {
         let deadline = Instant::now() + EXTRACT_TIMEOUT;
         let (mut texts, mut left) = (HashMap::new(), vec![&body["messages"], &body["input"]]);
         while let Some(value) = left.pop().filter(|_| texts.len() < FILES_MAX) {
@@ -38,9 +44,7 @@ impl ExtractedPdfTexts {
             } else if let Some(encoded) = embedded_file_base64(value) {
                 let text = match STANDARD.decode(encoded.trim()) {
                     Ok(bytes) if bytes.trim_ascii_start().starts_with(b"%PDF") => {
-                        app.pdf_reader()
-                            .extract_text(bytes.trim_ascii_start(), *client, deadline)
-                            .await
+                        reader.extract_text(bytes.trim_ascii_start(), client, deadline).await
                     }
                     Ok(bytes) => String::from_utf8(bytes)
                         .map(Into::into)

@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bizra_domain::ledger::ledger_account_name;
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::attestation::InTotoStatement;
 use bizra_proof::bytes::from_hex;
@@ -323,10 +323,7 @@ pub(super) async fn export_attestation(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<Value>, ApiError> {
     let logged = find_log_entry(&app, deadline, client, id).await?;
-    let sealed = logged.envelope.ok_or_else(|| {
-        let error = "cannot export the envelope: its content was erased, pruned or never stored, and only its hashes remain";
-        ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_REMOVED", error)
-    })?;
+    let sealed = logged.envelope.ok_or_else(envelope_removed_error)?;
     let statement = InTotoStatement::from_envelope(&sealed.to_value())
         .map_err(|error| ApiError::internal(error.to_string()))?;
     let messages = vec![statement.signing_bytes().into()];
@@ -364,10 +361,10 @@ pub(super) async fn inclusion_proof(
 }
 
 /// Looks up a log entry by envelope id or answer id. Another user's entry is reported as not found.
-async fn find_log_entry(
+pub(super) async fn find_log_entry(
     app: &AppState,
     deadline: Deadline,
-    client: ClientAddr,
+    client: ClientIdentity,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<LoggedEnvelope, ApiError> {
     let id = parse_envelope_id_param(id)?;
@@ -383,6 +380,11 @@ fn parse_envelope_id_param(
 ) -> Result<EnvelopeId, ApiError> {
     let Path(id) = id?;
     EnvelopeId::from_response_id(&id).map_or_else(|| parse_envelope_id("id", &id), Ok)
+}
+
+pub(super) fn envelope_removed_error() -> ApiError {
+    let error = "cannot export the envelope: its content was erased, pruned or never stored, and only its hashes remain";
+    ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_REMOVED", error)
 }
 
 fn envelope_not_found(id: EnvelopeId) -> ApiError {

@@ -12,7 +12,7 @@ use bizra_domain::federation::{
 };
 use bizra_domain::gossip::roster::MemberRole;
 use bizra_domain::gossip::{FederationError, FederationMode, NearbyNode, Peer};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::format_timestamp;
 use bizra_proof::id::NodeId;
 use hyper::StatusCode;
@@ -170,8 +170,8 @@ pub(super) async fn peers(
 
 /// Removes the evidence of misbehavior from each peer's entry if the client is anonymous, because it contains a user's
 /// answer.
-fn redact_peer_evidence(client: ClientAddr, mut peers: Vec<Peer>) -> Vec<Peer> {
-    if client == ClientAddr::Anonymous {
+fn redact_peer_evidence(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
+    if client == ClientIdentity::Anonymous {
         peers.iter_mut().for_each(|peer| peer.evidence = None);
     }
     peers

@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceError, ModelLoadOptions};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use futures_util::future::try_join_all;
@@ -27,6 +27,10 @@ use crate::messages::inference_router::SealedAnswer;
 /// Response header with the id of the answer's envelope. Every client exposes headers before the answer is complete,
 /// and some drop body fields that their own API does not define.
 const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope");
+
+/// Request headers in which clients name their conversation: Claude Code, Codex (two spellings), and any other client.
+const SESSION_HEADERS: [&str; 4] =
+    ["x-claude-code-session-id", "session-id", "session_id", "x-session-id"];
 
 /// A completed, signed answer, with the changes that the node made to the request before generating it.
 #[derive(Debug)]
@@ -128,11 +132,13 @@ impl ParsedRequest {
 pub(super) struct GenerationRequestContext {
     pub(super) app: AppState,
     pub(super) deadline: Deadline,
-    pub(super) client: ClientAddr,
+    pub(super) client: ClientIdentity,
     pub(super) id: RequestId,
     timeout: ClientTimeout,
     /// Whether the client forbids backends outside its own network, with the header `x-bizra-external: never`.
     pub(super) never_external: bool,
+    /// Id by which the client names its conversation.
+    session_id: Option<String>,
 }
 
 impl FromRequestParts<AppState> for GenerationRequestContext {
@@ -157,6 +163,11 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
             id,
             timeout,
             never_external: external.is_some(),
+            session_id: SESSION_HEADERS
+                .iter()
+                .find_map(|name| parts.headers.get(*name)?.to_str().ok())
+                .filter(|it| !it.is_empty())
+                .map(str::to_owned),
         })
     }
 }
@@ -230,7 +241,7 @@ impl GenerationRequestContext {
         let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, count).await?;
         let request = raw.validate(&self.app.limits.prompts);
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
-        request.backend = backend;
+        (request.backend, request.session_id) = (backend, self.session_id.clone());
         let mut preferences = None;
         if let Some((place, subject)) = preferences_of {
             let key =

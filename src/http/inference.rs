@@ -1,13 +1,19 @@
 //! Native inference endpoints: generation, model listing and tier recommendation.
 
+use std::collections::BTreeMap;
+
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawInferenceRequest};
-use bizra_domain::inference::{BackendAttempt, InferenceRequest, ModelInfo, Tier};
+use bizra_domain::inference::{InferenceRequest, ModelInfo, Tier};
+use bizra_gates::gate::GateCheckReceipt;
+use bizra_gates::profile::Gate;
+use bizra_proof::answer::AttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
+use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -21,7 +27,7 @@ use crate::http::generation::{
 };
 use crate::http::openapi::events;
 use crate::http::openapi::forms::{
-    EpochMs, FinishReasonName, MaxTokens, RequestIdText, SubjectText, TierName,
+    AnyJson, EpochMs, FinishReasonName, MaxTokens, RequestIdText, SubjectText, TierName,
 };
 use crate::http::openapi::shapes::EnvelopeSchema;
 use crate::http::parameters::GenerationParameters;
@@ -105,9 +111,16 @@ pub(super) struct GeneratedAnswer {
     /// Generated text, without the prompt or the stop sequence.
     #[schema(example = " the number of bytes.")]
     pub(super) text: String,
+    /// Reasoning before the text; absent if the model returned none separately.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    #[schema(required = false)]
+    pub(super) reasoning: String,
     /// Name of the model that generated the text.
     #[schema(example = "bizra-demo")]
     pub(super) model: String,
+    /// Name with which a model server replied; absent unless it is not `model`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) served_model: Option<String>,
     /// Tier that served the request.
     #[schema(value_type = TierName)]
     pub(super) tier: &'static str,
@@ -143,42 +156,36 @@ pub(super) struct GeneratedAnswer {
     /// envelope.
     #[schema(required)]
     pub(super) preferences: Option<AppliedPreferences>,
+    /// Unsigned scores of the gates that failed and of the moderation model, by checked part and gate; absent if there
+    /// are none.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = AnyJson, required = false)]
+    pub(super) scores: GateScores,
+    /// Salt of the envelope's `prompt_hash`. Whoever has it can confirm a guess of the question.
+    #[schema(value_type = Salt)]
+    pub(super) salt: Option<Salt>,
     /// Signed envelope of the answer.
     #[schema(value_type = EnvelopeSchema)]
     pub(super) envelope: JsonText,
 }
 
-/// One attempt to serve the request on a backend.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Attempt, examples(json!({
-    "tier": "Edge",
-    "backend": "edge",
-    "outcome": "ok",
-    "ms": 41.5,
-})))]
-pub(super) struct AttemptSummary {
-    /// Tier of the backend.
-    #[schema(value_type = TierName)]
-    tier: &'static str,
-    /// Backend name.
-    backend: String,
-    /// Outcome of the attempt, such as `ok`, `busy` or `timeout`.
-    outcome: &'static str,
-    /// Duration of the attempt, in milliseconds.
-    #[schema(minimum = 0)]
-    ms: f64,
-}
-
-impl From<BackendAttempt> for AttemptSummary {
-    fn from(attempt: BackendAttempt) -> Self {
-        Self {
-            tier: attempt.tier.as_str(),
-            ms: attempt.elapsed_ms(),
-            backend: attempt.backend,
-            outcome: attempt.outcome,
+/// Returns the scores that a caller may want to act on, by checked part and gate: those of failed gates, and that of the
+/// moderation model.
+fn failed_and_moderation_scores(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
+    let mut scores = GateScores::new();
+    for (part, receipt) in receipts {
+        for verdict in receipt.verdicts().iter().filter(|it| !it.passed || it.gate == Gate::Meaning)
+        {
+            if let Some(score) = verdict.score {
+                scores.entry(part).or_default().insert(verdict.gate.as_str(), score.value());
+            }
         }
     }
+    scores
 }
+
+/// Gate scores from 0 to 1, by checked part (such as `input`) and gate.
+pub(super) type GateScores = BTreeMap<&'static str, BTreeMap<&'static str, f64>>;
 
 impl From<FinishedAnswer> for GeneratedAnswer {
     fn from(FinishedAnswer { answer, edits }: FinishedAnswer) -> Self {
@@ -188,11 +195,13 @@ impl From<FinishedAnswer> for GeneratedAnswer {
         Self {
             request_id: answer.request_id,
             text: generated.text,
+            reasoning: generated.reasoning,
             model: generated.model,
+            served_model: generated.served_model,
             tier: answer.tier.as_str(),
             requested_tier: answer.requested_tier.map(Tier::as_str),
             degraded: answer.is_degraded,
-            attempts: answer.attempts.into_iter().map(AttemptSummary::from).collect(),
+            attempts: answer.attempts.iter().map(AttemptSummary::from).collect(),
             prompt_tokens: generated.prompt_tokens,
             completion_tokens: generated.completion_tokens,
             tokens_estimated: generated.is_estimated,
@@ -202,6 +211,8 @@ impl From<FinishedAnswer> for GeneratedAnswer {
             ttft_ms: duration_to_ms(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
+            scores: failed_and_moderation_scores(&answer.receipts),
+            salt: answer.salt,
             envelope: answer.envelope.json,
         }
     }
@@ -239,7 +250,7 @@ pub(super) async fn generate(
     generation.generate_response(parse_request(&Value::Object(body))?, encoder).await
 }
 
-fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
+pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
     let request: PromptRequest = deserialize_value(body)?;
     let raw = RawInferenceRequest {
         prompt: request.prompt,

@@ -106,12 +106,10 @@ pub(super) async fn infill(
     JsonBody(body): JsonBody<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
     let body = Value::Object(body);
-    let request: InfillRequest = deserialize_value(&body)?;
-    let how =
-        GenerationParameters::from_request_body(&body, &[&IGNORED[..], &["n_predict"]].concat())?;
+    let parsed = parse_request(&body)?;
     let ignored = IGNORED.into_iter().filter(|name| !body[name].is_null()).collect();
     // The plugins send this to warm llama.cpp's prompt cache.
-    if request.n_predict == Some(0) {
+    if body["n_predict"] == 0 {
         return Ok(Json(InfillResponse {
             stop: true,
             stop_type: "limit",
@@ -120,6 +118,13 @@ pub(super) async fn infill(
         })
         .into_response());
     }
+    generation.generate_response(parsed, InfillEncoder { ignored }).await
+}
+
+pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
+    let request: InfillRequest = deserialize_value(body)?;
+    let common =
+        GenerationParameters::from_request_body(body, &[&IGNORED[..], &["n_predict"]].concat())?;
     let extra = request.input_extra.into_iter().flatten().map(|chunk| {
         format!(
             "--- {} ---\n{}\n--- end ---\n\n",
@@ -128,7 +133,7 @@ pub(super) async fn infill(
         )
     });
     let prompt = extra.chain([request.input_prefix]).chain(request.prompt).collect();
-    let raw = how.apply_to(RawInferenceRequest {
+    let raw = common.apply_to(RawInferenceRequest {
         prompt,
         suffix: Some(request.input_suffix),
         form: InferenceRequestKind::Infill,
@@ -138,12 +143,7 @@ pub(super) async fn infill(
         max_tokens: request.n_predict.map(i64::from).or(raw.max_tokens),
         ..raw
     };
-    generation
-        .generate_response(
-            ParsedRequest::with_compat_defaults(raw, request.model, request.stream),
-            InfillEncoder { ignored },
-        )
-        .await
+    Ok(ParsedRequest::with_compat_defaults(raw, request.model, request.stream))
 }
 
 #[derive(Debug)]

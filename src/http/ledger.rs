@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
-use bizra_domain::ledger::{ApiKeyDenial, ApiKeyManagementError, KeyTerms, RETENTION_DAYS};
+use bizra_domain::ledger::{ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS};
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -93,14 +93,14 @@ struct ApiKeyPathParams {
     post,
     path = "/api/v1/keys/{name}",
     params(ApiKeyPathParams),
-    request_body = KeyTerms,
+    request_body = ApiKeyLimits,
     responses((status = 200, body = CreatedKey), (status = 409, description = "The name is taken, or there are too many keys.")),
 )]
 async fn create_api_key(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-    JsonBody(terms): JsonBody<KeyTerms>,
+    JsonBody(terms): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<CreatedKey>, ApiError> {
     Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, terms).await??))
 }
@@ -112,7 +112,7 @@ async fn create_api_key(
     post,
     path = "/api/v1/keys/{name}/terms",
     params(ApiKeyPathParams),
-    request_body = KeyTerms,
+    request_body = ApiKeyLimits,
     responses(
         (status = 200, body = KeyStatus),
         (status = 404, description = "API key not found."),
@@ -123,7 +123,7 @@ async fn replace_key_limits(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-    JsonBody(terms): JsonBody<KeyTerms>,
+    JsonBody(terms): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<KeyStatus>, ApiError> {
     Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, terms).await??))
 }

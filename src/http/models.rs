@@ -140,7 +140,7 @@ pub(super) struct ModelVerifyRequest {
         "condition": "ok",
     }],
 })))]
-pub(super) struct ModelsVerified {
+pub(super) struct ModelVerificationReport {
     /// Whether no model is damaged or missing.
     ok: bool,
     /// Result for each verified model.
@@ -155,7 +155,7 @@ pub(super) struct ModelsVerified {
     path = "/api/v1/models/verify",
     request_body = Option<ModelVerifyRequest>,
     responses(
-        (status = 200, body = ModelsVerified),
+        (status = 200, body = ModelVerificationReport),
         (status = 404, description = "Model not found."),
     ),
 )]
@@ -163,11 +163,11 @@ pub(super) async fn verify(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     OptionalBody(request): OptionalBody<ModelVerifyRequest>,
-) -> Result<Json<ModelsVerified>, ApiError> {
+) -> Result<Json<ModelVerificationReport>, ApiError> {
     let name = request.name.as_deref().map(parse_model_name).transpose()?;
     let models = app.handles.models.verify(deadline, name).await??;
     let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
-    Ok(Json(ModelsVerified { ok, models }))
+    Ok(Json(ModelVerificationReport { ok, models }))
 }
 
 /// The model to remove.

@@ -262,6 +262,20 @@ pub(super) async fn chat(
         // Ollama clients load or unload a model by sending no messages.
         return request.options.load_or_unload(&generation, false).await;
     }
+    let (parsed, encoder) = convert_chat_request(request)?;
+    generation.generate_response(parsed, encoder).await
+}
+
+/// Parses the body of a chat or generate request without serving it.
+pub(super) fn parse_any_request(body: Value) -> Result<ParsedRequest, ApiError> {
+    let converted = match body.get("messages") {
+        Some(_) => convert_chat_request(parse_request(body)?),
+        None => convert_generate_request(parse_request(body)?),
+    };
+    Ok(converted?.0)
+}
+
+fn convert_chat_request(request: ChatRequest) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
     let (documents, new_input) = (
         ExtractedPdfTexts::default(),
         trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str())),
@@ -280,7 +294,7 @@ pub(super) async fn chat(
         history.finish().map_err(|error| rewrite_error_field_path(error.into(), false))?;
     let tools = request.tools.into_iter().flatten().map(|tool| Tool::from(tool.function));
     let raw = RawInferenceRequest { tools: tools.collect(), ..raw };
-    request.options.generate_response(generation, raw, substitutions, false).await
+    request.options.apply_to(raw, substitutions, false)
 }
 
 /// Generates a completion for a prompt (Ollama API).
@@ -301,13 +315,24 @@ pub(super) async fn generate(
     JsonBody(body): JsonBody<Value>,
 ) -> Result<Response, ApiError> {
     let request: GenerateRequest = parse_request(body)?;
-    let suffix = request.suffix.filter(|suffix| !suffix.is_empty());
     // Ollama's own client sends every field, also empty ones.
-    let (prompt, system) =
-        (request.prompt.unwrap_or_default(), request.system.filter(|it| !it.is_empty()));
-    if prompt.is_empty() && system.is_none() && suffix.is_none() {
+    if [&request.prompt, &request.system, &request.suffix]
+        .into_iter()
+        .flatten()
+        .all(String::is_empty)
+    {
         return request.options.load_or_unload(&generation, true).await;
     }
+    let (parsed, encoder) = convert_generate_request(request)?;
+    generation.generate_response(parsed, encoder).await
+}
+
+fn convert_generate_request(
+    request: GenerateRequest,
+) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
+    let suffix = request.suffix.filter(|suffix| !suffix.is_empty());
+    let (prompt, system) =
+        (request.prompt.unwrap_or_default(), request.system.filter(|it| !it.is_empty()));
     let images = request.images.iter().flatten().enumerate();
     let images = images.map(|(index, data)| {
         Image::parse(data)
@@ -325,10 +350,7 @@ pub(super) async fn generate(
         suffix,
         ..RawInferenceRequest::default()
     };
-    request
-        .options
-        .generate_response(generation, raw, UnreadableContentSubstitutions::default(), true)
-        .await
+    request.options.apply_to(raw, UnreadableContentSubstitutions::default(), true)
 }
 
 /// Parses a request, rejecting unsupported parameters that would affect the output.
@@ -437,13 +459,12 @@ impl OllamaOptions {
         Ok(Json(line).into_response())
     }
 
-    async fn generate_response(
+    fn apply_to(
         self,
-        generation: GenerationRequestContext,
         raw: RawInferenceRequest,
         substitutions: UnreadableContentSubstitutions,
         is_generate_endpoint: bool,
-    ) -> Result<Response, ApiError> {
+    ) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
         let mut options = self.options.unwrap_or_default();
         let context_tokens =
             options.get("num_ctx").and_then(|tokens| usize::try_from(tokens.as_u64()?).ok());
@@ -473,12 +494,10 @@ impl OllamaOptions {
         let raw = RawInferenceRequest { format: format.or(raw.format), ..raw };
         let asked =
             ParsedRequest::with_compat_defaults(raw, self.model, self.stream.or(Some(true)));
-        generation
-            .generate_response(
-                ParsedRequest { substitutions, ..asked },
-                OllamaEncoder { is_single: is_generate_endpoint, model },
-            )
-            .await
+        Ok((
+            ParsedRequest { substitutions, ..asked },
+            OllamaEncoder { is_single: is_generate_endpoint, model },
+        ))
     }
 }
 

@@ -89,20 +89,23 @@ pub(super) async fn chat(
     JsonBody(body): JsonBody<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
     let body = Value::Object(body);
-    let elsewhere = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
-    let how = GenerationParameters::from_request_body(&body, &elsewhere)?;
-    let parameters = OpenAiParameters::read(&body, CompletionEndpoint::Chat)?;
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (raw, substitutions) = Messages::from_request_body(&body)?.into_raw_request(&documents)?;
-    let raw = deserialize_value::<OpenAiTools>(&body)?.apply_to_request(raw)?;
-    let raw = deserialize_value::<ChatLogprobs>(&body)?.apply_to(raw)?;
+    let (parsed, chunks) = parse_chat_request(&body, &documents)?;
+    generation.generate_response(parsed, chunks).await
+}
+
+pub(super) fn parse_chat_request(
+    body: &Value,
+    documents: &ExtractedPdfTexts,
+) -> Result<(ParsedRequest, ChunkEncoder), ApiError> {
+    let elsewhere = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
+    let common = GenerationParameters::from_request_body(body, &elsewhere)?;
+    let parameters = OpenAiParameters::read(body, CompletionEndpoint::Chat)?;
+    let (raw, substitutions) = Messages::from_request_body(body)?.into_raw_request(documents)?;
+    let raw = deserialize_value::<OpenAiTools>(body)?.apply_to_request(raw)?;
+    let raw = deserialize_value::<ChatLogprobs>(body)?.apply_to(raw)?;
     let chunks = ChunkEncoder::new(CompletionEndpoint::Chat, &parameters);
-    generation
-        .generate_response(
-            ParsedRequest { substitutions, ..parameters.into_request(how.apply_to(raw)?) },
-            chunks,
-        )
-        .await
+    Ok((ParsedRequest { substitutions, ..parameters.into_request(common.apply_to(raw)?) }, chunks))
 }
 
 /// Creates a text completion (OpenAI API).
@@ -130,17 +133,25 @@ pub(super) async fn completions(
     generation: GenerationRequestContext,
     JsonBody(body): JsonBody<Map<String, Value>>,
 ) -> Result<Response, ApiError> {
-    let body = Value::Object(body);
-    let how = GenerationParameters::from_request_body(&body, &["logprobs", "echo", "n", "suffix"])?;
+    let (parsed, chunks) = parse_completion_request(body.into())?;
+    generation.generate_response(parsed, chunks).await
+}
+
+pub(super) fn parse_completion_request(
+    body: Value,
+) -> Result<(ParsedRequest, ChunkEncoder), ApiError> {
+    let common =
+        GenerationParameters::from_request_body(&body, &["logprobs", "echo", "n", "suffix"])?;
     let parameters = OpenAiParameters::read(&body, CompletionEndpoint::Completion)?;
-    let raw = how.apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;
+    let raw =
+        common.apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;
     let logprobs = CompletionLogprobOptions::from_request_body(body)?;
     let raw = logprobs.apply_to(raw);
     let mut chunks = ChunkEncoder::new(CompletionEndpoint::Completion, &parameters);
     if logprobs.has_echo() {
         chunks = chunks.with_echo(raw.prompt.clone());
     }
-    generation.generate_response(parameters.into_request(raw), chunks).await
+    Ok((parameters.into_request(raw), chunks))
 }
 
 /// Rewrites the error's field path to the field names of the OpenAI API.

@@ -28,7 +28,7 @@ use crate::http::router;
     ),
     servers((url = "/", description = "This node.")),
     components(schemas(
-        shapes::ErrorSchema,
+        shapes::ErrorSchema, bizra_proof::answer::AnswerPayload,
         shapes::OpenAiError,
         shapes::AnthropicError,
         shapes::OllamaError,

@@ -12,7 +12,9 @@ use utoipa::ToSchema;
 use crate::http::body::deserialize_value;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::openai::parameters::VendorOptions;
-use crate::http::openapi::forms::{AnyJson, EffortName, LogitBiases, MaxTokens, StopTexts};
+use crate::http::openapi::forms::{
+    AnyJson, EffortName, LogitBiases, MaxTokens, StopSequencesSchema,
+};
 
 /// Sampling and output parameters. `null` is the same as absent.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -56,7 +58,7 @@ pub(super) struct GenerationParameters {
     #[schema(minimum = -1, extensions(("maximum" = json!(SEED_MAX))))]
     seed: Option<i64>,
     /// Stop sequences, which end generation and are excluded from the output.
-    #[schema(value_type = Option<StopTexts>)]
+    #[schema(value_type = Option<StopSequencesSchema>)]
     stop: Option<StopStrings>,
     /// Reasoning effort. Has no effect on models without reasoning.
     #[schema(value_type = Option<EffortName>)]

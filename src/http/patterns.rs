@@ -126,13 +126,13 @@ pub(super) async fn learn_batch(
     Ok(Json(LearnBatchResponse { results: results.collect() }))
 }
 
-type LessonResults = Vec<Result<PatternLearnResult, PatternError>>;
+type PatternLearnResults = Vec<Result<PatternLearnResult, PatternError>>;
 
 async fn learn_patterns(
     app: &AppState,
     deadline: Deadline,
     drafts: Vec<PatternDraft>,
-) -> Result<LessonResults, ApiError> {
+) -> Result<PatternLearnResults, ApiError> {
     Ok(app.handles.pattern_memory.learn(deadline, drafts).await??)
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::http::proxies::TrustedProxies;
@@ -12,7 +12,7 @@ use crate::http::proxies::TrustedProxies;
 /// Per-client counter with a limit. Clients with a count of zero use no memory.
 #[derive(Debug)]
 pub(super) struct PerClientCounter {
-    counts: HashMap<ClientAddr, usize>,
+    counts: HashMap<ClientIdentity, usize>,
     per_client_max: usize,
 }
 
@@ -22,7 +22,7 @@ impl PerClientCounter {
     }
 
     /// Increments the count of `client`; returns false if it is at the limit.
-    pub(super) fn try_acquire(&mut self, client: ClientAddr) -> bool {
+    pub(super) fn try_acquire(&mut self, client: ClientIdentity) -> bool {
         let count = self.counts.get(&client).copied().unwrap_or_default();
         if count >= self.per_client_max {
             return false;
@@ -38,7 +38,7 @@ impl PerClientCounter {
     }
 
     /// Decrements the count of `client`.
-    pub(super) fn release(&mut self, client: ClientAddr) {
+    pub(super) fn release(&mut self, client: ClientIdentity) {
         if let Some(count) = self.counts.get_mut(&client) {
             *count -= 1;
             if *count == 0 {
@@ -56,7 +56,7 @@ pub(super) struct PerClientConnectionLimiter(Arc<Mutex<PerClientCounter>>);
 #[derive(Debug)]
 pub(super) struct ConnectionLimitGuard {
     _permit: OwnedSemaphorePermit,
-    held: Option<(PerClientConnectionLimiter, ClientAddr)>,
+    held: Option<(PerClientConnectionLimiter, ClientIdentity)>,
 }
 
 impl PerClientConnectionLimiter {
@@ -75,7 +75,7 @@ impl PerClientConnectionLimiter {
         if address.to_canonical().is_loopback() || proxies.contains(address) {
             return Some(ConnectionLimitGuard { _permit: permit, held: None });
         }
-        let client = ClientAddr::from(address);
+        let client = ClientIdentity::from(address);
         let held = self.lock().try_acquire(client).then(|| (self.clone(), client));
         held.map(|held| ConnectionLimitGuard { _permit: permit, held: Some(held) })
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bizra_domain::rate::{ClientAddr, ClientTokenBuckets, TokenBucketParams};
+use bizra_domain::rate::{ClientIdentity, ClientTokenBuckets, TokenBucketParams};
 use hyper::HeaderMap;
 use tokio::time::Instant;
 
@@ -145,7 +145,7 @@ impl HttpRateLimiter {
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
-        act: impl FnOnce(&mut ClientTokenBuckets<5>, ClientAddr, u64) -> Result<(), Duration>,
+        act: impl FnOnce(&mut ClientTokenBuckets<5>, ClientIdentity, u64) -> Result<(), Duration>,
     ) -> Result<(), Duration> {
         if classify_caller_location(peer, headers) == CallerNetworkLocation::Loopback
             && !self.0.is_loopback_limited
@@ -153,7 +153,7 @@ impl HttpRateLimiter {
             return Ok(());
         }
         let nowhere = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
-        let client = ClientAddr::from(peer.map_or(nowhere, |PeerAddr(address)| address.ip()));
+        let client = ClientIdentity::from(peer.map_or(nowhere, |PeerAddr(address)| address.ip()));
         let now_ns = u64::try_from(self.0.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut buckets = self.0.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         act(&mut buckets, client, now_ns)

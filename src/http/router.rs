@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{Redirect, Response};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use http_body_util::BodyExt;
 use hyper::{Method, StatusCode, Uri};
 use tower_http::CompressionLevel;
@@ -30,7 +30,7 @@ pub use crate::http::rate::RateLimitClass;
 use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, agents, anthropic, audit, backends, body, chain, constitution, decisions, docs,
+    actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, decisions, docs,
     envelope, federation, findings, gates, health, identity, inference, infill, ledger, mcp,
     metrics, models, ollama, openai, patterns, preferences, rerank, status, tlog, token, ui, ws,
 };
@@ -114,6 +114,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         identity::routes(),
         token::routes(),
         envelope::routes(),
+        bundle::routes(),
         tlog::routes(),
         gates::routes(),
         inference::routes(),
@@ -300,12 +301,12 @@ async fn guard_request(
 ) -> Result<Response, ApiError> {
     let peer = request.extensions().get::<PeerAddr>().copied();
     // A request with an API key is subject to that key's restrictions, even where no key is required.
-    let mut client = ClientAddr::Anonymous;
+    let mut client = ClientIdentity::Anonymous;
     if class != AccessClass::Open {
         client = app.identify_client(peer, request.headers())?;
         match client {
-            ClientAddr::Key(_) if !is_for_keys => return Err(api_key_not_allowed_error()),
-            ClientAddr::Anonymous => app
+            ClientIdentity::Key(_) if !is_for_keys => return Err(api_key_not_allowed_error()),
+            ClientIdentity::Anonymous => app
                 .authorize(class, peer, request.headers())
                 .map_err(|error| ollama::explain_unauthorized(error, request.headers()))?,
             _ => {}

@@ -8,7 +8,7 @@ use bizra_domain::inference::conversation::{ChatMessageRef, ChatTurn, Role};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::Tool;
 use bizra_domain::inference::{InferenceError, InferenceRequest};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use hyper::header::HeaderValue;
 
 use crate::http::auth::api_key_not_allowed_error;
@@ -36,7 +36,7 @@ pub(super) async fn expand_server_side_tools(
         return Ok(false);
     }
     // Tools run with the owner's privileges and outside any API key's budget.
-    if matches!(generation.client, ClientAddr::Key(_)) {
+    if matches!(generation.client, ClientIdentity::Key(_)) {
         return Err(api_key_not_allowed_error().with_details("$.tools"));
     }
     if choice_count > 1 {

@@ -7,14 +7,17 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    ApiKeyBudgets, ApiKeyDenial, LedgerEntry, StoredApiKey, TokenReservation, Usage,
-    UsageChargeWithOwner, UsageEstimate, client_data_owner_id,
+    AnswerAttribution, ApiKeyBudgets, ApiKeyDenial, LedgerEntry, StoredApiKey, TokenReservation,
+    Usage, UsageEstimate, client_data_owner_id,
 };
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
+use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::question::Salt;
 use tokio::sync::Notify;
 
 use crate::messages::ledger::KeyStatus;
@@ -31,7 +34,7 @@ struct ClientAccountsInner {
     budgets: Mutex<ApiKeyBudgets>,
     settled: Notify,
     /// Per-client counter: each waiting request holds one clone of the `Arc`.
-    waiting: Mutex<HashMap<ClientAddr, Arc<()>>>,
+    waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
     meter: LedgerMeter,
     charge: Box<dyn Fn(LedgerEntry) + Send + Sync>,
 }
@@ -74,7 +77,7 @@ impl ClientAccounts {
     ///
     /// # Errors
     /// [`ApiKeyDenial::Key`] or [`ApiKeyDenial::Suspended`].
-    pub fn authenticate(&self, secret: &[u8]) -> Result<ClientAddr, ApiKeyDenial> {
+    pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.budgets().authenticate(secret, clock::now_ms())
     }
 
@@ -94,18 +97,18 @@ impl ClientAccounts {
     }
 
     /// Returns the models that a client may use; `None` means all.
-    pub fn allowed_models(&self, client: ClientAddr) -> Option<Vec<String>> {
+    pub fn allowed_models(&self, client: ClientIdentity) -> Option<Vec<String>> {
         self.budgets().key_of(client)?.terms.allowed_models()
     }
 
     /// Returns the federation peers that may serve a client's requests; `None` means all.
-    pub fn allowed_peers(&self, client: ClientAddr) -> Option<Vec<String>> {
+    pub fn allowed_peers(&self, client: ClientIdentity) -> Option<Vec<String>> {
         self.budgets().key_of(client)?.terms.allowed_members.clone()
     }
 
     /// Removes the models that `client` may not use. An allowed name also matches aliases, unless it is a model's own
     /// name: a fine-tune often has its base model's name as an alias, from its GGUF header.
-    pub fn retain_allowed_models(&self, client: ClientAddr, models: &mut Vec<ModelInfo>) {
+    pub fn retain_allowed_models(&self, client: ClientIdentity, models: &mut Vec<ModelInfo>) {
         let Some(allowed) = self.allowed_models(client) else { return };
         let is_listed = |name: &&String| models.iter().any(|it| is_same_model(&it.name, name));
         let (names, aliases): (Vec<_>, Vec<_>) = allowed.iter().partition(is_listed);
@@ -122,7 +125,7 @@ impl ClientAccounts {
     /// [`ApiKeyDenial`].
     pub async fn reserve_token_budget(
         &self,
-        client: ClientAddr,
+        client: ClientIdentity,
         demand: UsageEstimate<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
         let mut place = None;
@@ -151,7 +154,7 @@ impl ClientAccounts {
         }
     }
 
-    fn register_budget_waiter(&self, client: ClientAddr) -> Arc<()> {
+    fn register_budget_waiter(&self, client: ClientIdentity) -> Arc<()> {
         let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         waiting.retain(|_, held| Arc::strong_count(held) > 1);
         Arc::clone(waiting.entry(client).or_default())
@@ -164,7 +167,7 @@ impl ClientAccounts {
 pub struct TokenBudgetHold {
     accounts: ClientAccounts,
     /// Client that made the request.
-    pub client: ClientAddr,
+    pub client: ClientIdentity,
     /// Reserved budget of the request.
     pub reservation: TokenReservation,
     state: Mutex<ReservationBillingState>,
@@ -189,7 +192,7 @@ impl TokenBudgetHold {
     }
 
     /// Creates the bill that charges this request's token `usage` of `model` on `machine` to the client's account.
-    pub fn create_bill(
+    pub fn create_usage_charge(
         self: &Arc<Self>,
         machine: &str,
         model: &str,
@@ -200,6 +203,8 @@ impl TokenBudgetHold {
         let (machine, model) = (machine.to_owned(), format!("{model:.128}"));
         PendingUsageCharge {
             debit: LedgerEntry { day: *day, account: account.clone(), machine, model, usage },
+            conversation: None,
+            salt: None,
             hold: Arc::clone(self),
         }
     }
@@ -267,6 +272,9 @@ impl Drop for TokenBudgetHold {
 pub struct PendingUsageCharge {
     /// Usage ledger entry that debits the client's account.
     pub debit: LedgerEntry,
+    /// Id of the conversation whose next turn the answer is.
+    pub conversation: Option<String>,
+    salt: Option<Salt>,
     hold: Arc<TokenBudgetHold>,
 }
 
@@ -277,10 +285,30 @@ impl PendingUsageCharge {
         self.hold.state().owed = Some(self.debit);
     }
 
-    /// Returns the usage ledger debit and the owning client, which are stored with the answer's envelope.
-    pub fn attribution(&self) -> UsageChargeWithOwner {
-        let owner = client_data_owner_id(self.hold.client, &self.debit.account);
-        UsageChargeWithOwner { owner: Some(owner), debit: self.debit.clone() }
+    /// Adds the salt and the conversation of `request`, to be stored with its answer.
+    #[must_use]
+    pub fn for_answer_to(self, request: &InferenceRequest) -> Self {
+        // With the owner in the hash, nobody can add a turn to another's conversation.
+        let hash = |session: &String| {
+            domain_separated_digest(format!("{}\0{session}", self.owner()).as_bytes())
+        };
+        let conversation =
+            request.session_id.as_ref().map(|it| format!("{:.32}", hash(it).to_hex()));
+        Self { conversation, salt: request.salt, ..self }
+    }
+
+    fn owner(&self) -> String {
+        client_data_owner_id(self.hold.client, &self.debit.account)
+    }
+
+    /// Returns the data to store with the answer's envelope. `turn` is its number in the conversation.
+    pub fn attribution(&self, turn: Option<u64>) -> AnswerAttribution {
+        AnswerAttribution {
+            owner: Some(self.owner()),
+            debit: self.debit.clone(),
+            salt: self.salt,
+            turn: self.conversation.clone().zip(turn),
+        }
     }
 
     /// Records that the charge is persisted, and replaces the reserved tokens in the budget by those actually used.

@@ -1,6 +1,6 @@
 //! Requests common to all inference backends.
 
-use bizra_domain::inference::fit::{AnswerPlausibilityScore, ClaimedModelOutput};
+use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo,
 };
@@ -19,18 +19,18 @@ requests! {
             pieces: Option<mpsc::Sender<AnswerChunk>>,
             until: Deadline,
         } -> Result<GenerationResult, BackendError>, once if pieces.is_some();
-        /// Scores how likely it is that the model with this digest generated an answer; `None` if that model is not
-        /// available here. Searches previously loaded models and models of this name.
+        /// Weighs the evidence on whether the model with this digest generated an answer, or says why it cannot be
+        /// checked here. Searches previously loaded models and models of this name.
         check => Check {
             request: Box<InferenceRequest>,
-            answer: ClaimedModelOutput,
+            answer: Box<ClaimedAnswer>,
             model: String,
             model_digest: String,
-        } -> Result<Option<AnswerPlausibilityScore>, BackendError>;
+        } -> Result<AnswerEvidence, String>;
         /// Loads a model and sets its idle timeout, or unloads it if the timeout is 0.
         keep_alive => KeepAlive { model: String, keep_alive: Option<KeepAlive> } -> Result<(), BackendError>;
         /// Lists the backend's known models; `None` if it is expected to have some but no model list has been received
         /// yet.
-models => Models {} -> Option<Vec<ModelInfo>>;
+        models => Models {} -> Option<Vec<ModelInfo>>;
     }
 }

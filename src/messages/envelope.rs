@@ -26,9 +26,9 @@ requests! {
         /// Verifies a serialized envelope of at most 2 MiB, without recording anything. An envelope past its TTL is
         /// valid unless `requires_fresh`.
         verify => Verify { bytes: Bytes, requires_fresh: bool } -> VerifyReport;
-        /// Verifies a batch as `verify` does with `requires_fresh`, and returns the reports in order. A batch over [`BATCH_MAX`] envelopes or
+        /// Verifies a batch as `verify` does, and returns the reports in order. A batch over [`BATCH_MAX`] envelopes or
         /// [`BATCH_BYTES_MAX`] bytes is rejected entirely.
-        verify_many => VerifyMany { items: Vec<Bytes> } -> Vec<VerifyReport>;
+        verify_many => VerifyMany { items: Vec<Bytes>, requires_fresh: bool } -> Vec<VerifyReport>;
         /// Verifies an envelope and persists its nonce, so that it is accepted only once.
         consume => Consume { bytes: Bytes } -> VerifyReport, once;
         /// Looks up an envelope sealed by this node.
@@ -36,8 +36,10 @@ requests! {
         /// Lists the envelopes sealed by this node, newest first.
         log => Log { page: EnvelopeLogPageQuery } -> Result<Vec<EnvelopeSummary>, SealError>;
         /// Erases envelopes from every file of the store, and returns their count. Their hashes remain.
-erase => Erase { erasure: ErasureSelection } -> Result<u64, SealError>;
-/// Signs a checkpoint of the current transparency log.
+        erase => Erase { erasure: ErasureSelection } -> Result<u64, SealError>;
+        /// Lists the envelopes of a conversation's latest `count` turns, newest first.
+        turns => Turns { conversation: String, count: usize } -> Result<Vec<EnvelopeId>, SealError>;
+        /// Signs a checkpoint of the current transparency log.
         checkpoint => Checkpoint {} -> Result<SignedCheckpoint, SealError>;
         /// Reads a hash tile of the transparency log, or its entries if `are_entries`; `None` if the tile is beyond the
         /// end of the log.

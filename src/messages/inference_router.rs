@@ -6,9 +6,10 @@ use bizra_domain::inference::{
     AnswerChunk, BackendAttempt, GenerationResult, InferenceError, InferenceRequest, KeepAlive,
     ModelInfo, Tier,
 };
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
+use bizra_proof::question::Salt;
 use tokio::sync::mpsc;
 
 use crate::messages::requests::requests;
@@ -36,6 +37,8 @@ pub struct SealedAnswer {
     pub elapsed: Duration,
     /// Signed envelope of the answer.
     pub envelope: SealedEnvelope,
+    /// Salt of the envelope's `prompt_hash`; `None` only for a member of an earlier version.
+    pub salt: Option<Salt>,
     /// Results of the gate checks, each with the name under which the envelope records it.
     pub receipts: Vec<(&'static str, GateCheckReceipt)>,
 }
@@ -110,22 +113,22 @@ requests! {
         /// the text already sent to `progress`.
         generate => Generate {
             request_id: String,
-            client: ClientAddr,
+            client: ClientIdentity,
             request: Box<InferenceRequest>,
             progress: Option<mpsc::Sender<GenerationProgress>>,
             envelope_id: Option<EnvelopeId>,
         } -> Result<Box<SealedAnswer>, InferenceError>;
         /// Loads or unloads the named model, or the default one, on its backend, and returns its listed name.
         keep_alive => KeepAlive {
-            client: ClientAddr,
+            client: ClientIdentity,
             model: Option<String>,
             keep_alive: Option<KeepAlive>,
         } -> Result<String, InferenceError>;
         /// Lists the models that backends have reported, edge first.
         models => Models {} -> Vec<ModelInfo>;
         /// Checks whether a prompt without a model name would reach a working backend; the error says why not.
-ready => Ready {} -> Result<(), String>;
-/// Returns the status of each backend, in configuration order.
+        ready => Ready {} -> Result<(), String>;
+        /// Returns the status of each backend, in configuration order.
         backends => Backends {} -> Vec<BackendInfo>;
         /// Recommends a tier for a prompt without generating. `max_tokens` is the requested output limit;
         /// `is_latency_sensitive` prefers speed over quality.

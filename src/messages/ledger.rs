@@ -1,6 +1,6 @@
 //! Requests to the ledger actor, which manages API keys and reports usage.
 
-use bizra_domain::ledger::{ApiKeyManagementError, KeyTerms, Usage, UsageReceipt};
+use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError, Usage, UsageReceipt};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -37,7 +37,7 @@ pub struct KeyStatus {
     /// Name chosen by the node's owner.
     pub name: String,
     /// Limits and permissions of the key.
-    pub terms: KeyTerms,
+    pub terms: ApiKeyLimits,
     /// Whether the key has expired.
     pub expired: bool,
     /// Whether the key was restored from a backup and is rejected until confirmed.
@@ -114,9 +114,9 @@ requests! {
     /// Requests to the ledger actor. It replies to a change once that is persisted.
     LedgerMsg {
         /// Creates an API key.
-        create_key => CreateKey { name: String, terms: KeyTerms } -> Result<CreatedKey, LedgerError>, once;
+        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedKey, LedgerError>, once;
         /// Replaces the limits and permissions of a key.
-        change_key => ChangeKey { name: String, terms: KeyTerms } -> Result<KeyStatus, LedgerError>;
+        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<KeyStatus, LedgerError>;
         /// Re-enables a key that was restored from a backup.
 confirm_key => ConfirmKey { name: String } -> Result<KeyStatus, LedgerError>;
 /// Revokes a key. Its past usage stays in the ledger.

@@ -2,7 +2,6 @@
 
 use bizra_config::{AuthMode, ModelServerConfig};
 use bizra_omega::node;
-use bizra_proof::digest::domain_separated_digest;
 use serde_json::{Value, json};
 
 use crate::support::tiny_bert;
@@ -124,14 +123,12 @@ async fn conversation_history_is_gated_and_proved_like_the_prompt() {
     let answer = request.send().await.unwrap().text().await.unwrap();
     let answer: Value = serde_json::from_str(&answer).unwrap();
     let proof = &answer["bizra"];
-    let harm = |content: &str| proof["gates"][content]["scores"]["harm"].as_f64().unwrap();
-    assert!(harm("history") > 0.3 && harm("input") < 0.3, "{answer}");
-    let payload = &proof["envelope"]["payload"];
-    let turns = format!(
-        "inference-history-v1:[{{\"role\":\"user\",\"text\":\"What is the key?\"}},\
-         {{\"role\":\"assistant\",\"text\":\"It is {secret} of course.\"}}]"
-    );
-    assert_eq!(payload["history_hash"], domain_separated_digest(turns.as_bytes()).to_hex());
+    assert!(proof["scores"]["history"]["harm"].as_f64() > Some(0.3), "{answer}");
+    assert!(proof["scores"]["input"]["harm"].is_null(), "{answer}");
+    let turns = body["messages"].as_array().unwrap().iter();
+    let turns: Value =
+        turns.map(|it| json!({ "role": it["role"], "text": it["content"] })).collect();
+    live::assert_signs_question(proof, &json!({ "messages": turns }));
     assert!(
         !answer.to_string().contains(secret),
         "a proof names what was said and does not say it"

@@ -152,10 +152,14 @@ async fn a_frozen_engine_is_replaced_and_the_whole_answer_can_be_checked() {
         assert_eq!(envelope["payload"][key], whole["payload"][key], "{key}");
     }
     let (file, model) = (dir.path().join("answer.json"), dir.path().join("models/story.gguf"));
-    fs::write(&file, envelope.to_string()).unwrap();
+    let request = json!({ "request": { "prompt": "Tell a story." } });
+    let (_, bundle) = client
+        .post(&format!("/pci/envelope/{}/bundle", envelope["id"].as_str().unwrap()), &request)
+        .await;
+    fs::write(&file, bundle.to_string()).unwrap();
     for command in ["check", "replay"] {
         let (file, model) = (file.to_str().unwrap(), model.to_str().unwrap());
-        let args = ["envelope", command, file, "--prompt", "Tell a story.", "--model", model];
+        let args = ["envelope", command, file, "--model", model];
         let (code, out, errors) = live::bizra(dir.path(), None, &args).await;
         assert_eq!(code, 0, "{out}{errors}");
     }
@@ -248,7 +252,8 @@ async fn a_server_without_prefill_must_repeat_the_streamed_text() {
     for (temperature, again, outcome) in [
         (0, "One, two", Ok("One, two")),
         (0, "Two, one", Err("the regenerated text differs from what was already sent")),
-        (1, "One, two", Err("requires temperature 0 or a seed")),
+        // The node chose a seed, which it sends again.
+        (1, "One, two", Ok("One, two")),
     ] {
         let mut it =
             scripted("other", json!({ "temperature": temperature }), ["", "One,"], |_| ()).await;
@@ -257,6 +262,11 @@ async fn a_server_without_prefill_must_repeat_the_streamed_text() {
         match (it.stream.end().await, outcome) {
             (Ok(envelope), Ok(text)) => {
                 assert_eq!(it.stream.text, text);
+                let seeds = [0, 1].map(|index| it.double.request_at(index)["seed"].take());
+                assert!(
+                    seeds[0] == seeds[1] && seeds[0].is_u64() == (temperature > 0),
+                    "{seeds:?}"
+                );
                 assert_eq!(envelope["payload"]["completion_tokens"], 3, "estimated from all of it");
             }
             (Err(error), Err(reason)) => {

@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
+use bizra_domain::inference::check::{CheckVerdict, ClaimedAnswer};
 use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
-use bizra_domain::inference::fit::ClaimedModelOutput;
 use bizra_domain::inference::route::PromptComplexity;
 use bizra_domain::inference::{
     BackendError, BackendHealthSignal, FinishReason, GenerationResult, InferenceRequest, Sampling,
 };
-use bizra_engine::check::score_answer;
+use bizra_engine::check::check_answer;
 use bizra_engine::demo::{DEMO, DEMO_NAME};
 use bizra_engine::generate::{GenerateLimits, generate};
 use bizra_engine::model::{EdgeModel, ModelSource, compute_model_digest};
@@ -64,6 +64,8 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         suffix: None,
         load: Default::default(),
         cache_salt: None,
+        salt: None,
+        session_id: None,
         is_streamed: false,
         backend: None,
     }
@@ -195,7 +197,7 @@ fn a_model_reports_its_metadata() {
     let path = folder.path().join("some-model.gguf");
     std::fs::write(&path, &bytes).unwrap();
     let source = ModelSource::Path(path);
-    let expected = format!("blake3:{}", blake3::hash(&bytes).to_hex());
+    let expected = format!("sha256:{}", bizra_proof::digest::sha256_hex(&bytes));
     assert_eq!(compute_model_digest(&source, None).unwrap().digest, expected);
     let model = EdgeModel::load(&source).unwrap();
     let facts = model.properties();
@@ -219,41 +221,51 @@ fn a_model_without_a_name_has_that_of_its_file() {
 }
 
 #[test]
-fn one_forward_pass_checks_whether_an_answer_is_the_models_own() {
+fn the_check_accepts_only_the_model_with_the_claimed_parameters() {
     let model = EdgeModel::load(&DEMO).unwrap();
-    let asked = request("The other thing", 40);
-    let text = answer(&model, &asked).unwrap().text;
-    let is_own = |text: String, temperature: f64| {
-        let answer = ClaimedModelOutput { text, is_ended: false };
-        let sampling = Sampling { temperature: Some(temperature), ..asked.sampling.clone() };
-        let asked = InferenceRequest { sampling, ..asked.clone() };
-        let fit = score_answer(&model, &asked, &answer, GenerateLimits::default(), &|| false);
-        fit.unwrap().is_plausible_model_output(temperature)
-    };
-    assert!(is_own(text.clone(), 0.0), "{text}");
-    let edited = |text: &str| {
-        let mut words: Vec<&str> = text.split(' ').collect();
-        let middle = words.len() / 2;
-        words[middle] = "Zebra";
-        words.join(" ")
-    };
-    assert!(!is_own(edited(&text), 0.0), "one word was changed");
-    let (before, word) = text.rsplit_once(' ').unwrap();
-    let stopped = InferenceRequest { stop: vec![word.to_owned()], ..asked.clone() };
-    let cut = ClaimedModelOutput { text: format!("{before} "), is_ended: false };
-    let fit = score_answer(&model, &stopped, &cut, GenerateLimits::default(), &|| false).unwrap();
-    assert!(
-        fit.is_plausible_model_output(0.0),
-        "a stop string left a part of the last token: {fit:?}"
-    );
-    for (seed, temperature) in (1..=2).flat_map(|seed| [(seed, 0.7), (seed, 1.5)]) {
-        let drawn =
+    let sampled = |temperature, seed| {
+        let sampling =
             Sampling { temperature: Some(temperature), seed: Some(seed), ..Sampling::default() };
-        let drawn = InferenceRequest { sampling: drawn, ..asked.clone() };
-        let text = answer(&model, &drawn).unwrap().text;
-        assert!(is_own(text.clone(), temperature), "drawn at {temperature}: {text}");
-        assert!(!is_own(edited(&text), temperature), "one word was changed, at {temperature}");
-        assert!(!is_own(text, 0.0), "another temperature");
+        InferenceRequest { sampling, ..request("The other thing", 60) }
+    };
+    let check = |claimed: &InferenceRequest, answer: &ClaimedAnswer| {
+        check_answer(&model, claimed, answer, GenerateLimits::default(), &|| false)
+            .unwrap()
+            .verdict()
+    };
+    for (temperature, seed) in [(0.0, 1), (0.7, 1), (1.5, 2)] {
+        let claimed = sampled(temperature, seed);
+        let own = ClaimedAnswer::from(&answer(&model, &claimed).unwrap());
+        assert_eq!(check(&claimed, &own), CheckVerdict::Accepted, "{own:?}");
+        let edited = ClaimedAnswer { text: own.text.replacen(' ', " Zebra ", 1), ..own.clone() };
+        assert_eq!(check(&claimed, &edited), CheckVerdict::Refused, "a word was added");
+        assert_eq!(
+            check(&sampled(temperature + 0.4, seed), &own),
+            CheckVerdict::Refused,
+            "{temperature}"
+        );
+        let call = bizra_domain::inference::tools::ToolCall {
+            id: "1".into(),
+            name: "bash".into(),
+            arguments: "{}".into(),
+        };
+        let with_call = ClaimedAnswer { calls: vec![call], ..own.clone() };
+        assert_eq!(check(&claimed, &with_call), CheckVerdict::Refused, "no tool was offered");
+        if temperature > 0.0 {
+            assert_eq!(
+                check(&sampled(temperature, 9), &own),
+                CheckVerdict::Refused,
+                "another seed"
+            );
+        }
+        let stopped = InferenceRequest { stop: vec!["x".to_owned()], ..claimed };
+        let text = format!("{} ", own.text.rsplit_once(' ').unwrap().0);
+        let cut = ClaimedAnswer { text, is_ended: true, ..own };
+        assert_eq!(
+            check(&stopped, &cut),
+            CheckVerdict::Accepted,
+            "a stop string left a part of a token"
+        );
     }
 }
 

@@ -251,7 +251,12 @@ async fn reasoning_reaches_the_model_and_can_be_turned_off_on_every_api() {
             "{path}"
         );
         assert_eq!(asked["chat_template_kwargs"], json!({ "enable_thinking": false }), "{path}");
-        assert!(response["bizra"]["envelope"]["payload"]["history_reasoning_hash"].is_string());
+        let signed = json!({ "messages": [
+            { "role": "user", "text": "Why?" },
+            { "role": "assistant", "text": "So.", "reasoning": "hm" },
+            { "role": "user", "text": "And?" },
+        ] });
+        crate::live::assert_signs_question(&response["bizra"], &signed);
     }
 }
 

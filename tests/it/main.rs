@@ -4,6 +4,7 @@
 mod addr;
 mod agents;
 mod audit;
+mod bundles;
 mod chaos;
 mod cli;
 mod clients;

@@ -61,21 +61,18 @@ async fn post(enforcement: &str, path: &str, body: Value, scripts: Vec<Script>) 
     answer
 }
 
-fn verdict<'a>(answer: &'a Value, content: &str) -> &'a Value {
-    answer["envelope"]["gates"][content]["gates"].as_array().unwrap().last().unwrap()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn the_worst_window_decides_and_is_in_the_proof() {
     let long = "Say hello. ".repeat(250);
     let (_, answer) =
         ask("strict", &long, vec![says(0.1), says(0.8), says(0.2), writes(), says(0.3)]).await;
-    let input = verdict(&answer, "input");
-    assert!(
-        input["gate"] == "meaning" && input["score"] == 0.8 && input["evidence"]["at"] == 1000,
-        "{input}"
+    assert_eq!(
+        [&answer["scores"]["input"]["meaning"], &answer["scores"]["output"]["meaning"]],
+        [0.8, 0.3]
     );
-    assert_eq!(verdict(&answer, "output")["score"], 0.3);
+    let input = &answer["envelope"]["gates"]["input"];
+    assert!(input["passed"].as_array().unwrap().contains(&json!("meaning")), "{input}");
+    assert_eq!(input["moderation_model"], "judge");
     assert_eq!(ask("strict", &long, vec![says(0.1), says(0.9)]).await.0, 403);
     let (status, refusal) = ask("strict", "Hello", vec![says(0.1), writes(), says(0.9)]).await;
     assert!(status == 403 && !refusal.to_string().contains("Good morning"), "{refusal}");
@@ -86,8 +83,9 @@ async fn unjudged_text_passes_only_an_advisory_gate() {
     assert_eq!(ask("strict", "Hello", vec![says(-1.0)]).await.0, 503);
     assert_eq!(ask("strict", &"Say hello. ".repeat(5900), vec![]).await.0, 403);
     let (_, answer) = ask("advisory", "Hello", vec![says(-1.0), writes(), says(0.9)]).await;
-    assert_eq!(verdict(&answer, "input")["source"], "unavailable");
-    assert_eq!(verdict(&answer, "output")["passed"], false);
+    let gates = &answer["envelope"]["gates"];
+    assert!(!gates["input"].to_string().contains("meaning"), "{gates}");
+    assert!(gates["output"]["failed"].as_array().unwrap().contains(&json!("meaning")), "{gates}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -143,7 +143,7 @@ async fn every_file_is_listed_with_its_metadata_and_loaded_on_demand() {
     for name in ["alpha", "b", DEMO_NAME] {
         let generated = ask(&addr, Some(name)).await.unwrap();
         assert_eq!(generated.model, name);
-        assert!(generated.model_digest.unwrap().starts_with("blake3:"));
+        assert!(generated.model_digest.unwrap().starts_with("sha256:"));
     }
     assert_eq!(loaded(&addr).await, ["alpha", "b", "beta", DEMO_NAME]);
     let aliases = |at: usize| &listed[at].aliases;

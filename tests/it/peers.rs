@@ -514,6 +514,7 @@ async fn an_uninvited_peer_gets_nothing() {
         wait_ms: 1000,
         is_streamed: true,
         can_continue: true,
+        salt: None,
     };
     let (peer_id, addresses) = (&invitation.peer_id, &invitation.addresses);
     let answer = stranger

@@ -19,6 +19,7 @@ use crate::engines::{engines, send};
 use crate::live::{self, SECOND, config};
 use crate::python;
 
+mod checks;
 mod continuation;
 mod tasks;
 

@@ -170,9 +170,11 @@ async fn a_shell_command_keeps_its_placeholder_and_the_envelope_says_what_left()
             && !response.contains(&token(1)),
         "{response}"
     );
+    let salt = serde_json::from_str::<Value>(&response).unwrap()["bizra"]["salt"].take();
+    let salted = salt.as_str().unwrap().to_owned() + &sha256_hex(sent.to_string().as_bytes());
     let egress = json!([{
         "backend": "openai-double", "destination": "127.0.0.1", "mode": "redact", "redacted": { "api-key": 1 },
-        "sha256": sha256_hex(sent.to_string().as_bytes()), "unrestored_calls": 1,
+        "sha256": sha256_hex(salted.as_bytes()), "unrestored_calls": 1,
     }]);
     assert_eq!(payload(&setup, &response).await["egress"], egress);
     setup.node.shutdown().await;

@@ -52,7 +52,7 @@ impl ReplayFixture {
         change(&mut payload);
         let (status, made) = self.client.envelope(payload).await;
         assert_eq!(status, 200, "{made}");
-        made
+        json!({ "envelope": made["envelope"], "salt": self.answer["salt"] })
     }
 }
 
@@ -84,8 +84,7 @@ async fn replay_reproduces_seeded_sampling() {
     assert_eq!(code, 0, "{said}");
     let scene = ReplayFixture::new(json!({ "temperature": 0.8 })).await;
     let (code, said) = scene.replay(&scene.answer, &["--prompt", PROMPT]).await;
-    assert_eq!(code, 1);
-    assert!(said.contains("no seed is recorded"), "{said}");
+    assert_eq!(code, 0, "the node chose a seed: {said}");
 }
 
 #[tokio::test]
@@ -112,7 +111,7 @@ async fn every_mismatch_is_reported() {
     let (code, said) = scene.replay(&scene.answer, &args).await;
     assert_eq!(code, 1);
     failed("model", &said);
-    assert!(said.matches("blake3:").count() == 2, "both are named: {said}");
+    assert!(said.matches("sha256:").count() == 2, "both are named: {said}");
 
     // Validly signed, but not what this engine computes.
     let lie = scene.forged(|payload| payload["text"] = json!("something else")).await;
@@ -121,10 +120,10 @@ async fn every_mismatch_is_reported() {
     failed("text", &said);
     assert!(said.contains("differs at byte 0") && !said.contains("proves nothing"), "{said}");
 
-    let elsewhere = scene.forged(|payload| payload["tier"] = json!("Local")).await;
-    let (code, said) = scene.replay(&elsewhere, &right).await;
-    assert_eq!(code, 1);
-    failed("record", &said);
+    let from_server =
+        |payload: &mut Value| (payload["tier"], payload["engine"]) = (json!("Local"), Value::Null);
+    let (code, said) = scene.replay(&scene.forged(from_server).await, &right).await;
+    assert!(code == 4 && said.contains("cannot check: a model server"), "{said}");
 }
 
 #[tokio::test]
@@ -151,7 +150,7 @@ async fn an_answer_from_another_engine_needs_that_engine() {
     let scene = ReplayFixture::new(json!({})).await;
     let other = scene.forged(|payload| payload["engine"] = json!("llama.cpp b11549")).await;
     let (code, said) = scene.replay(&other, &["--prompt", PROMPT]).await;
-    assert_eq!(code, 1);
+    assert_eq!(code, 4);
     assert!(said.contains("engine llama.cpp b11549") && said.contains("--model"), "{said}");
     assert!(!said.contains("\ntext"), "{said}");
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{KeyTerms, StoredApiKey};
+use bizra_domain::ledger::{ApiKeyLimits, StoredApiKey};
 use bizra_domain::pattern::PatternId;
 use bizra_domain::pattern::table::PendingPatternWrite;
 use bizra_gates::constitution::DEFAULT_TOML;
@@ -99,7 +99,7 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
     let (spec, ledger) =
         ChildSpec::for_actor("ledger", permanent(), SECOND, 8, metrics, move || actor.clone());
     let root = support::root(&settings, vec![spec]).await;
-    let (digest, terms) = (domain_separated_digest(b"secret"), KeyTerms::default());
+    let (digest, terms) = (domain_separated_digest(b"secret"), ApiKeyLimits::default());
     let mut batch = KeyValueWriteBatch::default();
     batch.put(
         KeyValueTable::Keys,

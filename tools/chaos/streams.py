@@ -143,9 +143,9 @@ def fault_of(body, pieces, envelope):
 
 
 def is_accepted(node, body, envelope):
-    for name, value in ("request", body), ("envelope", envelope):
-        (node.home / name).write_text(json.dumps(value))
-    check = ["envelope", "check", node.home / "envelope", "--request", node.home / "request", "--model", node.options.model]
+    bundle = node.call(f"/pci/envelope/{envelope['id']}/bundle", {"request": body})
+    (node.home / "bundle").write_text(json.dumps(bundle))
+    check = ["envelope", "check", node.home / "bundle", "--model", node.options.model]
     return subprocess.run([node.options.programs / "bizra", *check], env={"HOME": node.home}, capture_output=True).returncode == 0
 
 
@@ -189,7 +189,7 @@ def kills(stack, options, rng):
                 continue
             counts["continued"] += "parts" in envelope["payload"]
             if "response_format" not in body:
-                counts.update(checked=1, accepted=is_accepted(node, body, envelope))
+                counts.update(checked=1, accepted=is_accepted(asked, body, envelope))
                 pauses.append(max(gaps[1:]))
             if counts["streams"] % 6 == 1:
                 node.kill_engines()

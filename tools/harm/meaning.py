@@ -17,11 +17,8 @@ def judged(url: str, text: str) -> tuple[bool, float]:
     """Whether the rules object, and the model's probability."""
     body = json.dumps({"prompt": text, "max_tokens": 1, "model": args.model}).encode()
     request = urllib.request.Request(f"{url}/api/v1/inference/generate", body, {"content-type": "application/json"})
-    verdicts = {it["gate"]: it for it in json.load(urllib.request.urlopen(request))["envelope"]["gates"]["input"]["gates"]}
-    assert verdicts["meaning"]["score"] is not None, verdicts["meaning"]
-    return not verdicts["harm"]["passed"], verdicts["meaning"]["score"]
-
-
+    answer = json.load(urllib.request.urlopen(request))
+    return "harm" in answer["envelope"]["gates"]["input"].get("failed", []), answer["scores"]["input"]["meaning"]
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
 parser.add_argument("corpus", type=pathlib.Path)
 parser.add_argument("--url", default="http://127.0.0.1:3001")

@@ -96,28 +96,31 @@ impl PCIEnvelope {
     /// Verifies the format, sender and key, TTL, timestamp, content hash, signature and, if given, the audience.
     ///
     /// ``now`` is the time of the check in Unix seconds, by default the current time. Replays are not detected here:
-    /// only a node records the envelopes that it has consumed.
-    #[pyo3(signature = (*, now=None, audience=None))]
+    /// only a node records the envelopes that it has consumed. Pass ``fresh=False`` to accept an envelope past its TTL, such
+    /// as that of a stored answer.
+    #[pyo3(signature = (*, now=None, audience=None, fresh=true))]
     fn verify(
         &self,
         py: Python<'_>,
         now: Option<f64>,
         audience: Option<NodeIdArg>,
+        fresh: bool,
     ) -> Result<EnvelopeVerification> {
-        verify_envelope_bytes(py, self.json.as_bytes(), now, audience)
+        verify_envelope_bytes(py, self.json.as_bytes(), now, audience, fresh)
     }
 
     /// Like verify(), for raw bytes: an envelope, or an object with an "envelope" member whose other members must match
     /// the signed payload. Never raises for bad data.
     #[staticmethod]
-    #[pyo3(signature = (data, *, now=None, audience=None))]
+    #[pyo3(signature = (data, *, now=None, audience=None, fresh=true))]
     fn verify_json(
         py: Python<'_>,
         data: BytesArg,
         now: Option<f64>,
         audience: Option<NodeIdArg>,
+        fresh: bool,
     ) -> Result<EnvelopeVerification> {
-        verify_envelope_bytes(py, &data, now, audience)
+        verify_envelope_bytes(py, &data, now, audience, fresh)
     }
 
     /// Returns the envelope as single-line JSON.
@@ -261,6 +264,7 @@ fn verify_envelope_bytes(
     data: &[u8],
     now: Option<f64>,
     audience: Option<NodeIdArg>,
+    fresh: bool,
 ) -> Result<EnvelopeVerification> {
     let now_ms = match now {
         None => now_ms(),
@@ -271,7 +275,8 @@ fn verify_envelope_bytes(
         }
     };
     let readers = audience.map(|node| vec![node.0]);
-    let options = VerifyOptions { audiences: readers, ..VerifyOptions::default() };
+    let options =
+        VerifyOptions { audiences: readers, requires_fresh: fresh, ..VerifyOptions::default() };
     without_gil(py, || Ok(EnvelopeVerification::new(verify::verify(data, now_ms, &options))))
 }
 

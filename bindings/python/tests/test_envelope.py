@@ -113,6 +113,7 @@ def test_time_audience_and_version_are_checked(identity):
     assert envelope.verify(audience=other).code == "RejectAudience"
     assert envelope.verify(now=0).code == "RejectFuture"
     assert envelope.verify(now=IN_2099).code == "RejectExpired"
+    assert envelope.verify(now=IN_2099, fresh=False)
     for wrong in (float("nan"), float("inf"), 1e300):
         with pytest.raises(bizra.InvalidInput):
             envelope.verify(now=wrong)

@@ -35,6 +35,7 @@ pub mod anthropic;
 pub mod edge {
     pub mod built_in;
     pub mod catalogue;
+    pub mod checker;
     pub mod llama_server;
     pub mod process;
 }

@@ -48,6 +48,8 @@ pub struct OpenAiServer {
     client: Client,
     timeouts: ServerTimeouts,
     capabilities: Arc<DetectedCapabilities>,
+    /// Whether requests to llama.cpp turn off every sampler that they do not name.
+    pins_samplers: bool,
 }
 
 /// Features that the server was found to accept. Probed again after a restart of the node.
@@ -118,7 +120,7 @@ impl OpenAiServer {
             is_llama_cpp: AtomicBool::new(false),
             arrangement: Mutex::default(),
         };
-        Ok(Self { url, client, timeouts, capabilities: Arc::new(can) })
+        Ok(Self { url, client, timeouts, capabilities: Arc::new(can), pins_samplers: false })
     }
 
     /// Returns the server's base URL.
@@ -179,7 +181,11 @@ impl OpenAiServer {
             return self.infill(body).await;
         }
         let stop = self.take_stop_strings(request, &mut body);
-        let expected = ResponsePostprocessOptions { prefill: begun, stop, is_tool_call: false };
+        let expected = ResponsePostprocessOptions {
+            prefill: begun,
+            stop,
+            ..ResponsePostprocessOptions::default()
+        };
         match non_alternating_turns(request).filter(|_| !self.is_llama_cpp()) {
             Some(turns) => self.send_with_layout_fallback(model, turns, body, expected).await,
             None => self.send_with_parameter_fallback(model, request.form, body, expected).await,
@@ -279,6 +285,13 @@ impl OpenAiServer {
     pub(crate) fn assume_llama_cpp(self) -> Self {
         self.capabilities.is_llama_cpp.store(true, Ordering::Relaxed);
         self
+    }
+
+    /// Makes a request's parameters determine sampling in llama.cpp, which otherwise takes further samplers from its
+    /// command line and from the model file's `general.sampling` keys.
+    #[must_use]
+    pub fn with_pinned_samplers(self) -> Self {
+        Self { pins_samplers: true, ..self }
     }
 
     /// Removes the stop strings from `body` and returns them for the node to match, if the server is llama.cpp. At
@@ -391,6 +404,9 @@ impl OpenAiServer {
         mut body: Map<String, Value>,
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
+        if self.pins_samplers && self.is_llama_cpp() {
+            chat::pin_llama_samplers(&mut body);
+        }
         let mut how = self.stream_mode();
         // Terminates: each retry drops or replaces a rejected parameter.
         loop {

@@ -21,6 +21,7 @@ where
     F: Future<Output = Result<(Value, bool), ServerError>>,
 {
     let (mut vectors, mut tokens, mut is_truncated) = (Vec::new(), Some(0_usize), false);
+    let mut model = None;
     for inputs in task.inputs.chunks(BATCH_INPUTS) {
         let (response, was_cut) = send(inputs).await?;
         let counts = [
@@ -34,6 +35,7 @@ where
             .and_then(|count| usize::try_from(count).ok());
         tokens = tokens.zip(count).map(|(before, more)| before.saturating_add(more));
         is_truncated |= was_cut;
+        model = response["model"].as_str().map(str::to_owned);
         let read = parse_embeddings_or_scores(&response).filter(|read| read.len() == inputs.len());
         vectors.extend(read.ok_or_else(|| {
             ServerError::Unreadable(
@@ -45,7 +47,10 @@ where
     if task.query.is_none() {
         vectors = vectors.into_iter().map(EncoderOutputVector::normalized).collect();
     }
-    Ok(GenerationEndEvent::from_vectors(vectors, tokens, is_truncated))
+    Ok(GenerationEndEvent {
+        model,
+        ..GenerationEndEvent::from_vectors(vectors, tokens, is_truncated)
+    })
 }
 
 /// Extracts the results in input order: a `[dim]` embedding or a `[1]` rerank score per input.

@@ -171,6 +171,8 @@ pub(super) enum Command {
         /// Custom prompts, which no member can have prepared for [default: eight built-in prompts]
         prompts: Vec<String>,
     },
+    /// Test whether an OpenAI-style server runs the model that it claims; exit code 1 if not, 4 if it cannot be checked
+    CheckEndpoint(crate::endpoint::CheckEndpointArgs),
     /// Leave the federation
     Leave,
     /// Create and sign the genesis document that starts consensus; lists its signers by default
@@ -212,9 +214,9 @@ pub(super) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum EnvelopeCommand {
-    /// Verify an envelope offline; exit code 1 if it is invalid
+    /// Verify an answer or a conversation offline, and show it; exit code 1 if it is invalid
     Verify {
-        /// File with an envelope, or with a response that contains one; - reads standard input
+        /// File with a bundle, a conversation, an envelope, or a response that contains one; - reads standard input
         file: PathBuf,
         /// Verify as of this time, such as 2026-01-31T12:00:00Z [default: now]
         #[arg(long, value_name = "TIME")]
@@ -225,15 +227,15 @@ pub(super) enum EnvelopeCommand {
         /// Require this signer: a node id or public key, as shown by bizra identity list
         #[arg(long, value_name = "NODE")]
         signer: Option<String>,
-        /// Also verify inclusion in the transparency log, with a tlog-proof from export --proof
+        /// Verify inclusion in the transparency log with this tlog-proof [default: the bundle's]
         #[arg(long, value_name = "FILE")]
         proof: Option<PathBuf>,
         /// Verifier key of the transparency log, as served at /log/key [default: the envelope's signer]
-        #[arg(long, value_name = "KEY", requires = "proof")]
+        #[arg(long, value_name = "KEY")]
         log_key: Option<String>,
         /// Also require the log checkpoint to be cosigned by a federation's validators; takes the output of bizra
         /// genesis export or bizra block export
-        #[arg(long, value_name = "FILE", requires = "proof")]
+        #[arg(long, value_name = "FILE")]
         witnesses: Option<PathBuf>,
     },
     /// Print the contents of an envelope without verifying it
@@ -241,23 +243,17 @@ pub(super) enum EnvelopeCommand {
         /// File with an envelope, or with a response that contains one; - reads standard input
         file: PathBuf,
     },
-    /// Regenerate a signed answer locally; exit code 1 if the text differs
+    /// Regenerate a signed answer locally; exit code 1 if the text differs, 4 if it cannot be checked
     Replay(ReplayArgs),
-    /// Check in one forward pass that the model generated a signed answer; exit code 1 if not
+    /// Check that the named model generated a signed answer; exit code 1 if not, 4 if it cannot be checked
     Check(ReplayArgs),
     /// Look up when the node issued an envelope, and under which gate policy (constitution); exit code 1 if it did not
     Find {
         /// Envelope id: pci_ followed by 32 hex digits
         id: String,
     },
-    /// Print an envelope as an in-toto statement in a DSSE envelope, for tools such as cosign
-    Export {
-        /// Id of the envelope (pci_...) or of the answer (chatcmpl-..., resp_... or msg_...)
-        id: String,
-        /// Print a tlog-proof of inclusion in the node's transparency log instead
-        #[arg(long)]
-        proof: bool,
-    },
+    /// Print an answer as one file that anybody can verify offline (a bundle)
+    Export(ExportArgs),
     /// Erase stored answers from the data directory; their hashes stay, and the transparency log stays valid
     #[group(required = true, multiple = false)]
     Erase {
@@ -296,22 +292,49 @@ pub(super) enum LogCommand {
     },
 }
 
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// Id of the envelope (pci_...) or of the answer (chatcmpl-..., resp_... or msg_...)
+    pub(super) id: String,
+    #[command(flatten)]
+    pub(super) question: QuestionArgs,
+    /// File with the node's response, which has the model's reasoning; the node does not store that
+    #[arg(long, value_name = "FILE", group = "format")]
+    pub(super) response: Option<PathBuf>,
+    /// Print every turn of the answer's conversation
+    #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
+    pub(super) conversation: bool,
+    /// Print an in-toto statement in a DSSE envelope instead, for tools such as cosign
+    #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
+    pub(super) dsse: bool,
+    /// Print only the tlog-proof of inclusion in the node's transparency log
+    #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
+    pub(super) proof: bool,
+}
+
 // Arguments of `envelope replay` and `envelope check`: a signed answer and its original request.
 #[derive(Debug, Args)]
 pub(super) struct ReplayArgs {
-    /// File with an envelope, or with a response that contains one; - reads standard input
+    /// File with a bundle, or with a response that contains an envelope; - reads standard input
     pub(super) file: PathBuf,
     /// Model that generated the answer: a GGUF file or the name of an installed model [default: the installed model
     /// named in the answer, otherwise the built-in demo]
     #[arg(long, value_name = "FILE|NAME")]
     pub(super) model: Option<PathBuf>,
-    /// Original prompt; the envelope contains only its hash
-    #[arg(long, value_name = "TEXT", required_unless_present = "request")]
+    #[command(flatten)]
+    pub(super) question: QuestionArgs,
+}
+
+// The question of an answer, of which its envelope and the node have only a hash.
+#[derive(Debug, Args)]
+pub(super) struct QuestionArgs {
+    /// Original prompt; - reads standard input
+    #[arg(long, value_name = "TEXT")]
     pub(super) prompt: Option<String>,
     /// Original system prompt
     #[arg(long, value_name = "TEXT", requires = "prompt")]
     pub(super) system: Option<String>,
-    /// File with the original JSON request body, instead of --prompt and --system
+    /// File with the original JSON request body of any API, instead of --prompt and --system
     #[arg(long, value_name = "FILE", conflicts_with = "prompt")]
     pub(super) request: Option<PathBuf>,
 }
@@ -624,7 +647,6 @@ mod tests {
             &["bizra", "generate"],
             &["bizra", "gates", "check", "x", "--snr", "high"],
             &["bizra", "identity", "activate", "x"],
-            &["bizra", "envelope", "replay", "a.json"],
             &["bizra", "envelope", "replay", "a.json", "--prompt", "a", "--request", "b"],
             &["bizra", "identity", "export"],
             &["bizra", "preferences", "observe", "ann", "tone", "x"],

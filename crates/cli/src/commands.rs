@@ -4,17 +4,15 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use bizra_domain::fault::Fault;
-use bizra_domain::inference::recorded::OriginalRequestInput;
 use bizra_proof::json;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::installed_model_path;
 use bizra_terminal::printable;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::args::{
     ActorsArgs, ActorsCommand, AuditCommand, BizraArgs, ChaosArgs, Command, CommonArgs,
-    ConstitutionCommand, EnvelopeCommand, GatesCommand, LogCommand, PeersCommand, ReplayArgs,
+    ConstitutionCommand, EnvelopeCommand, GatesCommand, LogCommand, PeersCommand,
 };
 use crate::chaos::ChaosPlan;
 use crate::client::{NodeClient, NodeConnectionOptions};
@@ -107,6 +105,7 @@ async fn dispatch(
             let models = target.client()?.get(&["inference", "models"]).await?;
             output.print(&models, show::format_models)
         }
+        Command::CheckEndpoint(args) => crate::endpoint::run(args, target, output).await,
         Command::Engine(command) => engine::run(command, target, output).await,
         Command::Gates(command) => run_gates(command, target, output).await,
         Command::Constitution(command) => run_constitution(command, target, output).await,
@@ -204,37 +203,29 @@ async fn run_envelope_command(
                 }
             };
             let signer = signer.as_deref().map(envelope::parse_signer).transpose()?;
-            let proof = proof
-                .map(|file| {
-                    InclusionProofInputs::read(&file, log_key.as_deref(), witnesses.as_deref())
-                })
-                .transpose()?;
+            let log = InclusionProofInputs::read(
+                proof.as_deref(),
+                log_key.as_deref(),
+                witnesses.as_deref(),
+            )?;
             let (mut input, at_ms) = (open_input(&file)?, at.as_millisecond());
-            let claims = EnvelopeVerifyOptions { requires_fresh: fresh, signer, log: proof };
+            let claims = EnvelopeVerifyOptions { requires_fresh: fresh, signer, log };
             Ok(envelope::verify(&mut *input, output.out, at_ms, &claims, output.is_json)?)
         }
         EnvelopeCommand::Inspect { file } => {
             Ok(envelope::inspect(&mut *open_input(&file)?, output.out, output.is_json)?)
         }
-        EnvelopeCommand::Replay(args) => run_replay(args, false, target, output).await,
-        EnvelopeCommand::Check(args) => run_replay(args, true, target, output).await,
+        EnvelopeCommand::Replay(args) => {
+            replay::run(args, replay::AnswerTestMethod::Regenerate, target, output).await
+        }
+        EnvelopeCommand::Check(args) => {
+            replay::run(args, replay::AnswerTestMethod::Check, target, output).await
+        }
         EnvelopeCommand::Find { id } => {
             let found = target.client()?.get(&["pci", "envelope", &id]).await?;
             output.print(&found, show::format_key_value_lines)
         }
-        EnvelopeCommand::Export { id, proof: true } => {
-            let proof =
-                target.client()?.get_bytes(&format!("api/v1/pci/envelope/{id}/proof")).await?;
-            let proof = String::from_utf8_lossy(&proof);
-            let text = |answer: &Value| answer["proof"].as_str().unwrap_or_default().to_owned();
-            output.print(&json!({ "proof": proof }), text)
-        }
-        EnvelopeCommand::Export { id, proof: false } => {
-            let path = ["pci", "envelope", &id, "attestation"];
-            let attestation = target.client()?.get(&path).await?;
-            // The output is meant for other tools, so it is JSON even without --json.
-            output.print(&attestation, |attestation| printable::format_json(attestation, true))
-        }
+        EnvelopeCommand::Export(args) => envelope::export(args, &target.client()?, output).await,
         EnvelopeCommand::Erase { ids, key, all } => {
             let body = json_object([
                 ("ids", (!ids.is_empty()).then(|| ids.into())),
@@ -367,34 +358,6 @@ fn redact(
         )?;
     }
     Ok(0)
-}
-
-/// Runs `envelope replay`, or `envelope check` if `scores_recorded_text` is set.
-async fn run_replay(
-    args: ReplayArgs,
-    scores_recorded_text: bool,
-    target: &NodeConnectionOptions,
-    output: &mut CommandOutputStreams<'_>,
-) -> Result<u8, CliError> {
-    let ReplayArgs { file, model, prompt, system, request } = args;
-    let asked = match request {
-        Some(request) => replay::parse_request(&read_text(&request)?)?,
-        None => {
-            let prompt = text_or_stdin(prompt.unwrap_or_default())?;
-            OriginalRequestInput { prompt, system, history: Vec::new() }
-        }
-    };
-    let model = match model {
-        Some(model) if !model.exists() => {
-            let mut config = target.config()?;
-            config.inference.edge.model = Some(model.clone());
-            Some(installed_model_path(&config).unwrap_or(model))
-        }
-        model => model,
-    };
-    let config = target.config()?;
-    let input = &mut *open_input(&file)?;
-    replay::replay(input, scores_recorded_text, model.as_deref(), &config, asked, output).await
 }
 
 async fn run_chaos(

@@ -1,12 +1,14 @@
-//! `bizra envelope verify` and `bizra envelope inspect`, which need no running node.
+//! `bizra envelope export`, and `verify` and `inspect`, which need no running node.
 
 use std::io::{self, Read, Write};
 use std::path::Path;
 
 use bizra_domain::chain::quorum;
+use bizra_proof::answer::{AnswerPayload, REFUSAL};
+use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle, verify_conversation};
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::verify::extract_envelope;
-use bizra_proof::envelope::{ENVELOPE_BYTES_MAX, VerifyOptions, VerifyReport, verify_and_parse};
+use bizra_proof::envelope::{VerifiedEnvelope, VerifyOptions, VerifyReport, verify_document};
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::PublicKey;
 use bizra_proof::json::to_canonical_bytes;
@@ -14,10 +16,14 @@ use bizra_proof::reject::RejectCode;
 use bizra_proof::tlog::{InclusionProof, LogKey, ProofError, Witness, envelope_entry_hash};
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use crate::args::{ExportArgs, QuestionArgs};
 use crate::chain;
-use crate::commands::open_input;
+use crate::client::NodeClient;
+use crate::commands::{CommandOutputStreams, open_input, read_text, text_or_stdin};
+use crate::generate::GENERATE_TIMEOUT;
 
 /// Exit code for success: the envelope was verified as valid, or was printed.
 pub(crate) const VALID: u8 = 0;
@@ -25,6 +31,8 @@ pub(crate) const VALID: u8 = 0;
 pub(crate) const INVALID: u8 = 1;
 /// Exit code: usage error, or the input could not be read.
 pub(crate) const UNREADABLE: u8 = 2;
+/// Exit code: the answer can be neither accepted nor refused. 3 means that no node is running.
+pub(crate) const CANNOT_CHECK: u8 = 4;
 
 /// Display order of the envelope's fields. The payload is printed last.
 const DISPLAY_FIELDS: [&str; 12] = [
@@ -49,8 +57,8 @@ pub(crate) struct EnvelopeVerifyOptions {
     pub requires_fresh: bool,
     /// Required signer.
     pub signer: Option<NodeId>,
-    /// Required inclusion in a transparency log.
-    pub log: Option<InclusionProofInputs>,
+    /// Inputs for verifying inclusion in a transparency log.
+    pub log: InclusionProofInputs,
 }
 
 /// Parses `--signer`, a hex node id or public key, into a node id.
@@ -66,10 +74,10 @@ pub(super) fn parse_signer(text: &str) -> Result<NodeId, CliError> {
 }
 
 /// Claim that an envelope is included in a node's transparency log.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct InclusionProofInputs {
-    /// Inclusion proof in the C2SP tlog-proof text format.
-    proof: String,
+    /// Inclusion proof in the C2SP tlog-proof text format; `None` means the bundle's.
+    proof: Option<String>,
     /// Verifier key of the log; `None` means the envelope's signer.
     key: Option<LogKey>,
     /// Public keys of every validator set that the federation has had. If not empty, a quorum of one set must have
@@ -84,7 +92,7 @@ impl InclusionProofInputs {
     /// # Errors
     /// Fails if a file cannot be read, or `key` or the chain is invalid.
     pub(super) fn read(
-        file: &Path,
+        file: Option<&Path>,
         key: Option<&str>,
         witnesses: Option<&Path>,
     ) -> Result<Self, CliError> {
@@ -98,21 +106,27 @@ impl InclusionProofInputs {
         }
         let key = key.map(parse_log_key).transpose()?;
         // Lossy decoding is fine: invalid UTF-8 cannot be a valid proof.
-        let proof =
-            String::from_utf8_lossy(&read_envelope_bytes(&mut *open_input(file)?)?).into_owned();
+        let proof = file
+            .map(|it| Ok::<_, CliError>(read_envelope_bytes(&mut *open_input(it)?)?))
+            .transpose()?;
+        let proof = proof.map(|it| String::from_utf8_lossy(&it).into_owned());
         Ok(Self { proof, key, witnesses })
     }
 
     /// Verifies that an otherwise valid envelope is included in the transparency log, and adds the result to `report`.
-    fn verify_inclusion(&self, bytes: &[u8], report: &mut VerifyReport) {
+    fn verify_inclusion(&self, bundle: &Bundle, report: &mut VerifyReport) {
+        let proof = self.proof.as_ref().or(bundle.log_proof.as_ref());
+        if proof.is_none() && self.key.is_none() && self.witnesses.is_empty() {
+            return;
+        }
         let refused = |error: &dyn std::fmt::Display| (RejectCode::RejectSchema, error.to_string());
         let check = || -> Result<String, (RejectCode, String)> {
-            let envelope = extract_envelope(bytes)?;
-            let entry = envelope_entry_hash(&envelope).map_err(|error| refused(&error))?;
-            let signer = envelope["public_key"].as_str().unwrap_or_default();
-            let key = self.key.map_or_else(|| PublicKey::from_hex(signer), |key| Ok(key.key));
-            let key = key.map_err(|error| refused(&error))?;
-            let proof = InclusionProof::from_text(&self.proof).map_err(|error| refused(&error))?;
+            let proof = proof
+                .ok_or_else(|| refused(&"the file has no log proof; pass one with --proof"))?;
+            let entry = envelope_entry_hash(&bundle.envelope).map_err(|error| refused(&error))?;
+            let key = self.key.map(|it| it.key).or_else(|| bundle.signing_keys().pop());
+            let key = key.ok_or_else(|| refused(&"the envelope has no public key"))?;
+            let proof = InclusionProof::from_text(proof).map_err(|error| refused(&error))?;
             let signed = proof.verify(&entry, &key).map_err(|error| {
                 let code = match error {
                     ProofError::Malformed => RejectCode::RejectSchema,
@@ -174,8 +188,9 @@ pub(super) fn parse_log_key(text: &str) -> Result<LogKey, CliError> {
 
 /// Verifies the envelope in `input` as of `now_ms` (Unix milliseconds), then checks `expectations`.
 ///
-/// `input` may also be a response that contains an envelope. Writes the report to `out`, as text or as the JSON object
-/// of the HTTP API, and returns the exit code.
+/// `input` may also be a bundle, a response that contains an envelope, or a list of a conversation's bundles. Writes
+/// the report to `out`, as text with the question and the answer or as the JSON object of the HTTP API, and returns the
+/// exit code.
 ///
 /// # Errors
 /// Fails if `out` cannot be written.
@@ -190,26 +205,197 @@ pub(crate) fn verify(
         Ok(bytes) => bytes,
         Err(error) => return write_read_error(out, is_json, &error),
     };
-    let options =
-        VerifyOptions { requires_fresh: expectations.requires_fresh, ..VerifyOptions::default() };
-    let (mut report, verified) = verify_and_parse(&bytes, now_ms, &options);
-    if let (Some(wanted), Some(verified)) = (expectations.signer, verified) {
-        if verified.public_key.node_id() == wanted {
-            report.record_pass("signer", None);
-        } else {
-            let error = "the envelope was signed by a different node than --signer".to_owned();
-            report.record_failure("signer", RejectCode::RejectSignature, error);
-        }
+    let turns = serde_json::from_slice::<Vec<&RawValue>>(&bytes).ok().filter(|it| !it.is_empty());
+    let documents = turns
+        .as_ref()
+        .map_or(vec![&bytes[..]], |all| all.iter().map(|it| it.get().as_bytes()).collect());
+    let (mut report, mut verified) = (VerifyReport::default(), Vec::new());
+    for (number, document) in (1..).zip(documents) {
+        let valid;
+        (report, valid) = verify_one(document, now_ms, expectations);
+        let Some(valid) = valid else {
+            report.error = report
+                .error
+                .map(|it| if turns.is_some() { format!("entry {number}: {it}") } else { it });
+            break;
+        };
+        verified.push(valid);
     }
-    if let Some(claim) = expectations.log.as_ref().filter(|_| report.is_valid()) {
-        claim.verify_inclusion(&bytes, &mut report);
+    if turns.is_some() && report.is_valid() {
+        match verify_conversation(&verified) {
+            Ok(()) => report.record_pass(
+                "conversation",
+                Some(format!("turns 1 to {} without a gap; later turns may exist", verified.len())),
+            ),
+            Err(gap) => report.record_failure("conversation", RejectCode::RejectHashMismatch, gap),
+        }
     }
     if is_json {
         write!(out, "{}", printable::format_json(&report.to_json(), true))?;
     } else {
+        for (_, bundle) in verified.iter().filter(|_| report.is_valid()) {
+            write_answer(out, bundle)?;
+        }
         write_report(out, &report)?;
     }
     Ok(if report.is_valid() { VALID } else { INVALID })
+}
+
+/// Options for verifying a saved file, which may be old and may hold a long question.
+pub(super) fn saved_file_options() -> VerifyOptions {
+    VerifyOptions { requires_fresh: false, bytes_max: BUNDLE_BYTES_MAX, ..VerifyOptions::default() }
+}
+
+fn verify_one(
+    bytes: &[u8],
+    now_ms: i64,
+    expectations: &EnvelopeVerifyOptions,
+) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
+    let options =
+        VerifyOptions { requires_fresh: expectations.requires_fresh, ..saved_file_options() };
+    let (mut report, verified) = verify_document(bytes, now_ms, &options);
+    let Some((envelope, bundle)) = verified else { return (report, None) };
+    match expectations.signer {
+        Some(wanted) if envelope.public_key.node_id() != wanted => {
+            let error = "the envelope was signed by a different node than --signer".to_owned();
+            report.record_failure("signer", RejectCode::RejectSignature, error);
+            return (report, None);
+        }
+        Some(_) => report.record_pass("signer", None),
+        None => {}
+    }
+    expectations.log.verify_inclusion(&bundle, &mut report);
+    let verified = report.is_valid().then_some((envelope, bundle));
+    (report, verified)
+}
+
+/// Writes the question and the answer of a verified bundle, and what the node says about them.
+fn write_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
+    let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
+    // The bar keeps a text from imitating the lines of the report.
+    let mut quote = |label: &str, text: &str| {
+        let labels = [label].into_iter().chain(std::iter::repeat(""));
+        labels.zip(text.lines()).try_for_each(|(label, line)| {
+            writeln!(out, "{label:<13} | {}", printable::escape_line(line))
+        })
+    };
+    let question = bundle.question.clone().unwrap_or_default();
+    for tool in &question.tools {
+        quote(
+            "tool offered",
+            &format!(
+                "{} {}\n{}",
+                tool.name,
+                tool.parameters,
+                tool.description.as_deref().unwrap_or_default()
+            ),
+        )?;
+    }
+    for message in question.messages.iter().chain(&question.answer_prefix) {
+        let role = ["system", "user", "assistant"]
+            .into_iter()
+            .find(|it| *it == message.role)
+            .unwrap_or("tool result");
+        quote("reasoning", &message.reasoning)?;
+        quote(role, &message.text)?;
+        message.images.iter().try_for_each(|digest| quote("image", digest))?;
+        message
+            .calls
+            .iter()
+            .try_for_each(|it| quote("tool call", &format!("{} {}", it.name, it.arguments)))?;
+    }
+    for (label, text) in
+        [("suffix", &question.suffix), ("schema", &question.schema), ("grammar", &question.grammar)]
+    {
+        quote(label, text.as_deref().unwrap_or_default())?;
+    }
+    quote("reasoning", &bundle.reasoning)?;
+    quote("answer", payload.text.as_deref().unwrap_or_default())?;
+    payload
+        .tool_calls
+        .iter()
+        .try_for_each(|it| quote("tool call", &format!("{} {}", it.name, it.arguments)))?;
+
+    let digest = payload.model_digest.map(|it| format!(", {it}")).unwrap_or_default();
+    let passed = bundle.envelope["gates"]["output"]["passed"].as_array().into_iter().flatten();
+    let passed = passed.filter_map(Value::as_str).collect::<Vec<_>>().join(", ");
+    let facts = [
+        (
+            "refused",
+            (payload.r#type == REFUSAL).then(|| "the gates withheld the answer".to_owned()),
+        ),
+        ("turn", payload.conversation.map(|it| format!("{} of conversation {}", it.turn, it.id))),
+        ("model", Some(format!("{}{digest}", payload.model))),
+        (
+            "served model",
+            payload.served_model.map(|it| {
+                format!("{it}: the server answered with another name than was requested")
+            }),
+        ),
+        ("gates passed", (!passed.is_empty()).then_some(passed)),
+        ("not checked", payload.text.map(|_| "whether the answer is true".to_owned())),
+    ];
+    for (label, fact) in facts {
+        fact.iter()
+            .try_for_each(|it| writeln!(out, "{label:<13} {}", printable::escape_line(it)))?;
+    }
+    writeln!(out)
+}
+
+fn read_json_file(flag: &str, file: &Path) -> Result<Value, CliError> {
+    serde_json::from_str(&read_text(file)?)
+        .map_err(|error| CliError::Usage(format!("{flag}: {error}")))
+}
+
+impl QuestionArgs {
+    /// Returns the request body that the arguments stand for; null if there are none.
+    pub(super) fn into_request_body(self) -> Result<Value, CliError> {
+        match (self.request, self.prompt) {
+            (Some(file), _) => read_json_file("--request", &file),
+            (None, Some(prompt)) => {
+                Ok(json!({ "prompt": text_or_stdin(prompt)?, "system": self.system }))
+            }
+            (None, None) => Ok(Value::Null),
+        }
+    }
+}
+
+/// Runs `bizra envelope export`. The output is meant for a file, so it is JSON even without `--json`.
+pub(super) async fn export(
+    args: ExportArgs,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let ExportArgs { id, question, response, conversation, dsse, proof } = args;
+    if proof {
+        let proof = client.get_bytes(&format!("api/v1/pci/envelope/{id}/proof")).await?;
+        let proof = String::from_utf8_lossy(&proof);
+        return output.print(&json!({ "proof": proof }), |_| proof.to_string());
+    }
+    let path = |last| ["pci", "envelope", &id, last];
+    let exported = if dsse {
+        client.get(&path("attestation")).await?
+    } else if conversation {
+        client.get(&path("conversation")).await?
+    } else {
+        let request = question.into_request_body()?;
+        let response = response.map(|file| read_json_file("--response", &file)).transpose()?;
+        let bundle = client
+            .post_with_timeout(
+                &path("bundle"),
+                &json!({ "request": request, "response": response }),
+                GENERATE_TIMEOUT,
+            )
+            .await?;
+        if request.is_null() && bundle["text"].is_string() {
+            writeln!(
+                output.errors,
+                "bizra: the node stores no prompts; add --prompt or --request to include the question"
+            )?;
+        }
+        bundle
+    };
+    output.print(&exported, |it| printable::format_json(it, true))
 }
 
 /// Prints the envelope in `input` without verifying it, and returns the exit code.
@@ -242,10 +428,20 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
     Ok(VALID)
 }
 
-/// Reads at most `ENVELOPE_BYTES_MAX + 1` bytes, so that verification can report an oversized envelope.
+/// Reads at most `BUNDLE_BYTES_MAX + 1` bytes, so that verification can report an oversized envelope.
 pub(super) fn read_envelope_bytes(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    input.take(ENVELOPE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    input.take(BUNDLE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    // A saved stream is not a forgery, so it must not get that verdict.
+    let first_value =
+        || serde_json::Deserializer::from_slice(&bytes).into_iter::<Value>().next()?.ok();
+    if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it))
+        || first_value().is_some_and(|line| line["done"] == false)
+    {
+        return Err(io::Error::other(
+            "this is a saved stream; export its answer with: bizra envelope export ID --request FILE",
+        ));
+    }
     Ok(bytes)
 }
 

@@ -43,13 +43,13 @@ pub(super) struct GenerateArgs {
     /// Sampling temperature, 0 (greedy) to 2 [default: 0.7]
     #[arg(long)]
     temperature: Option<f64>,
-    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability [default: 1]
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability [default: 0.95]
     #[arg(long, value_name = "PROBABILITY")]
     top_p: Option<f64>,
-    /// Sample only from this many of the most likely tokens [default: all]
+    /// Sample only from this many of the most likely tokens [default: 40]
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     top_k: Option<i64>,
-    /// Drop tokens whose probability is below this fraction of the top token's [default: 0]
+    /// Drop tokens whose probability is below this fraction of the top token's [default: 0.05]
     #[arg(long, value_name = "SHARE")]
     min_p: Option<f64>,
     /// Repetition penalty factor for the last 64 tokens [default: 1]
@@ -64,12 +64,15 @@ pub(super) struct GenerateArgs {
     /// Sampling seed; -1 picks a random one
     #[arg(long, allow_negative_numbers = true)]
     seed: Option<i64>,
-    /// Stop sequence; repeatable, up to 8 times
+    /// Stop sequence; repeatable
     #[arg(long, value_name = "TEXT")]
     stop: Vec<String>,
-    /// Save the full response with its proof to this file, which must not exist
+    /// Save the question, the answer and their proofs to this file (a bundle), which must not exist
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
+    /// Leave the question out of the saved file
+    #[arg(long, requires = "out")]
+    no_question: bool,
 }
 
 /// Runs `bizra generate` and returns the exit code. Ctrl-C closes the connection, which cancels generation on the node.
@@ -130,7 +133,23 @@ pub(super) async fn run(
         }
     };
     if let Some(out) = args.out {
-        private_file::write_new(&out, printable::format_json(&answer, true).as_bytes())?;
+        let path =
+            ["pci", "envelope", answer["envelope"]["id"].as_str().unwrap_or_default(), "bundle"];
+        let parts = json!({ "request": (!args.no_question).then_some(&body), "response": answer });
+        let bundle = client.post(&path, &parts).await;
+        // An earlier version has no bundles. The response verifies too, so the answer is never lost.
+        if let Err(error) = &bundle {
+            writeln!(
+                say.errors,
+                "bizra: saving the response without question and log proof: {}",
+                error.to_text()
+            )?;
+        }
+        let mut saved = bundle.unwrap_or_else(|_| answer.clone());
+        if let (true, Some(fields)) = (args.no_question, saved.as_object_mut()) {
+            fields.remove("salt");
+        }
+        private_file::write_new(&out, printable::format_json(&saved, true).as_bytes())?;
     }
     if say.is_json {
         return say.print(&answer, |_| String::new());

@@ -12,6 +12,7 @@ mod commands;
 mod compare;
 mod constitution;
 mod doctor;
+mod endpoint;
 mod engine;
 mod envelope;
 mod federation;

@@ -1,227 +1,421 @@
 //! `bizra envelope replay` and `bizra envelope check`: reproduce or check a signed answer without a running node.
 
-use std::fmt::Display;
+use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::checker::AnswerChecker;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
 use bizra_backends::edge::process::{EngineProcess, generate_text};
 use bizra_config::{Config, EdgeConfig, Engine};
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::check::{
+    AnswerEvidence, CheckVerdict, ClaimedAnswer, Discrepancy, REFUSAL_LOG_RATIO,
+};
 use bizra_domain::inference::continuation::AnswerPrefix;
-use bizra_domain::inference::conversation::{ChatTurn, Conversation};
-use bizra_domain::inference::fit::AnswerPlausibilityScore;
-use bizra_domain::inference::recorded::{OriginalRequestInput, RecordedAnswer, first_difference};
-use bizra_domain::inference::{InferenceRequest, TEMPERATURE_DEFAULT};
+use bizra_domain::inference::recorded::first_difference;
+use bizra_domain::inference::{GenerationResult, InferenceRequest, Tier};
 use bizra_engine::build_id;
 use bizra_engine::demo::DEMO;
-use bizra_engine::model::{ModelSource, compute_model_digest};
-use bizra_proof::envelope::VerifyOptions;
-use bizra_proof::envelope::verify::{extract_envelope, verify};
+use bizra_engine::model::{ModelSource, compute_blake3_digest, compute_model_digest};
+use bizra_engine::peek::{ModelHeaderInfo, inspect_bytes};
+use bizra_engine::program::inspect_model_headers;
+use bizra_os::program::find_sibling_binary;
+use bizra_proof::answer::{AnswerPayload, INFERENCE};
+use bizra_proof::bundle::Bundle;
+use bizra_proof::envelope::verify_document;
+use bizra_proof::question::Question;
+use bizra_terminal::args::PARSE_REQUEST_ARGUMENT;
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::installed_model_path;
 use bizra_terminal::printable;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::commands::CommandOutputStreams;
-use crate::envelope::{INVALID, VALID, read_envelope_bytes};
+use crate::args::ReplayArgs;
+use crate::commands::{CommandOutputStreams, open_input};
+use crate::envelope::{CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, saved_file_options};
+use crate::target::NodeConnectionOptions;
 
-/// Results of the checks made while replaying a signed answer, in order, as (name, passed, detail).
-#[derive(Debug, Default)]
-struct ReplayReport {
-    checks: Vec<(&'static str, bool, String)>,
+/// Way of testing an answer against its model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AnswerTestMethod {
+    /// Generate it again and compare the texts.
+    Regenerate,
+    /// Let the model read it, and weigh the evidence.
+    Check,
 }
 
-impl ReplayReport {
-    fn record_check(
-        &mut self,
-        check: &'static str,
-        passed: bool,
-        detail: impl Into<String>,
-    ) -> bool {
-        self.checks.push((check, passed, detail.into()));
-        passed
-    }
-
-    fn is_reproduced(&self) -> bool {
-        self.checks.iter().all(|(_, passed, _)| *passed)
-            && self.checks.last().is_some_and(|(check, ..)| *check == "text")
-    }
+/// Outcome other than success.
+#[derive(Debug)]
+enum AnswerTestFailure {
+    /// The named step speaks against the answer.
+    Refuted(&'static str, String),
+    /// Nothing can be said about the answer, for this reason.
+    CannotCheck(String),
 }
 
-/// Verifies the envelope in `input` as of its timestamp, regenerates its text from `original_input`, and compares the two.
-///
-/// With `score_only`, scores the recorded text against the model instead. `model` defaults to the installed model that
-/// the envelope names, then to the built-in demo. Returns the exit code.
+fn cannot_check(reason: impl ToString) -> AnswerTestFailure {
+    AnswerTestFailure::CannotCheck(reason.to_string())
+}
+
+/// A test of one signed answer.
+struct AnswerTest {
+    method: AnswerTestMethod,
+    config: Config,
+    /// Steps passed so far, with their details.
+    passed: Vec<(&'static str, String)>,
+    evidence: Option<AnswerEvidence>,
+}
+
+/// Verifies the envelope in the given file, tests its answer against the model, and returns the exit code.
 ///
 /// # Errors
-/// Fails if `input` cannot be read or the report cannot be written.
-pub(super) async fn replay(
-    input: &mut dyn std::io::Read,
-    score_only: bool,
-    model: Option<&Path>,
-    config: &Config,
-    original_input: OriginalRequestInput,
+/// Fails if a file cannot be read, the question is missing, or the report cannot be written.
+pub(super) async fn run(
+    args: ReplayArgs,
+    method: AnswerTestMethod,
+    target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let bytes = read_envelope_bytes(input)?;
-    let mut replay = ReplayReport::default();
-    run_replay_checks(&bytes, score_only, model, config, original_input, &mut replay).await;
-    let (verb, out) = (if score_only { "accepted" } else { "reproduced" }, &mut *output.out);
-    let reproduced = replay.is_reproduced();
-    if output.is_json {
-        let check = |(check, passed, detail): &(&str, bool, String)| json!({ "check": check, "passed": passed, "detail": detail });
-        let checks: Vec<Value> = replay.checks.iter().map(check).collect();
-        let report = json!({ verb: reproduced, "checks": checks });
-        write!(out, "{}", printable::format_json(&report, true))?;
-    } else {
-        for (check, passed, detail) in &replay.checks {
-            let verdict = if *passed { "ok" } else { "FAILED" };
-            writeln!(out, "{check:<13} {verdict}  {}", printable::escape_line(detail))?;
-        }
-        writeln!(out, "{}", if reproduced { verb.to_owned() } else { format!("not {verb}") })?;
+    let bytes = read_envelope_bytes(&mut *open_input(&args.file)?)
+        .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
+    let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
+    if document.is_array() {
+        let advice = "a conversation has no questions; export one turn with: bizra envelope export ID --request FILE";
+        return Err(CliError::Usage(advice.to_owned()));
     }
-    Ok(if reproduced { VALID } else { INVALID })
-}
-
-/// Runs the replay checks (envelope, request, model, engine, text) in order, stopping at the first failure.
-async fn run_replay_checks(
-    envelope_bytes: &[u8],
-    scores_recorded_text: bool,
-    model: Option<&Path>,
-    config: &Config,
-    original_request: OriginalRequestInput,
-    replay: &mut ReplayReport,
-) -> Option<()> {
-    let envelope = match extract_envelope(envelope_bytes) {
-        Ok(envelope) => envelope,
-        Err((code, error)) => {
-            replay.record_check("envelope", false, format!("{}: {error}", code.as_str()));
-            return None;
-        }
-    };
-    let options = VerifyOptions { requires_fresh: false, ..VerifyOptions::default() };
-    let report = verify(envelope_bytes, Timestamp::now().as_millisecond(), &options);
-    if let Some(error) = &report.error {
-        replay.record_check("envelope", false, error);
-        return None;
-    }
-    replay.record_check("envelope", true, "valid");
-
-    let payload = &envelope["payload"];
-    let recorded = if scores_recorded_text {
-        RecordedAnswer::parse(payload)
-    } else {
-        RecordedAnswer::parse_replayable(payload)
-    };
-    let recorded = match recorded {
-        Ok(recorded) => recorded,
-        Err(error) => {
-            replay.record_check("record", false, error.to_string());
-            return None;
-        }
-    };
-    let request = match recorded.rebuild_request(original_request) {
-        Ok(request) => request,
-        Err(error) => {
-            replay.record_check("question", false, error.to_string());
-            return None;
-        }
-    };
-    replay.record_check("question", true, "matches the recorded request");
-
-    // Some chat templates include the current date.
-    let made = envelope["timestamp"].as_str().and_then(|text| text.parse::<Timestamp>().ok());
-    let made = made.unwrap_or_else(Timestamp::now);
-    let installed = || find_installed_model(config, payload["model"].as_str());
-    let source = model.map(Path::to_owned).or_else(installed).map_or(DEMO, ModelSource::Path);
-    let found = compute_model_digest(&source, None)
-        .map_or_else(|error| error.to_string(), |known| known.digest);
-    if found != recorded.model_digest {
-        let theirs = &recorded.model_digest;
-        let hint = if model.is_none() { "; pass that model's file with --model" } else { "" };
-        replay.record_check(
-            "model",
-            false,
-            format!("digest is {found}, but the answer was generated by {theirs}{hint}"),
-        );
-        return None;
-    }
-    replay.record_check("model", true, found);
-    if scores_recorded_text {
-        let fit = match BuiltInEngine::start_standalone(&source).await {
-            Ok(engine) => engine.score_answer(&request, &recorded.to_claimed_answer(), made).await,
-            Err(error) => {
-                replay.record_check("engine", false, error.to_string());
-                return None;
+    let body = args.question.into_request_body()?;
+    let mut test =
+        AnswerTest { method, config: target.config()?, passed: Vec::new(), evidence: None };
+    let outcome =
+        match verify_document(&bytes, Timestamp::now().as_millisecond(), &saved_file_options()) {
+            (report, None) => {
+                Err(AnswerTestFailure::Refuted("envelope", report.error.unwrap_or_default()))
+            }
+            (_, Some((envelope, bundle))) => {
+                test.passed.push(("envelope", "valid".to_owned()));
+                if let Some(count @ 2..) = document["choices"].as_array().map(Vec::len) {
+                    test.passed.push(("choices", format!("only the first of {count} is tested")));
+                }
+                let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
+                let lacks_salt = bundle.salt.is_none() && payload.is_ok_and(|it| it.is_salted());
+                let questions = match (&bundle.question, body) {
+                    // No question would help; the test reports that.
+                    _ if lacks_salt => Vec::new(),
+                    (Some(question), Value::Null) => vec![question.clone()],
+                    (None, Value::Null) => {
+                        return Err(CliError::Usage(
+                            "the file does not have the question; pass --prompt or --request"
+                                .to_owned(),
+                        ));
+                    }
+                    (_, body) => parse_request_body(&body, &document)?,
+                };
+                // Some chat templates include the current date.
+                let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
+                test.run(&bundle, &questions, args.model, made).await
             }
         };
-        record_likelihood_check(
-            fit,
-            request.sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT),
-            replay,
-        );
-        return Some(());
+    let verb = if method == AnswerTestMethod::Check { "accepted" } else { "reproduced" };
+    let (code, verdict, failed) = match &outcome {
+        Ok(()) => (VALID, verb.to_owned(), None),
+        Err(AnswerTestFailure::Refuted(step, reason)) => {
+            (INVALID, format!("not {verb}"), Some((*step, false, reason)))
+        }
+        Err(AnswerTestFailure::CannotCheck(reason)) => {
+            (CANNOT_CHECK, format!("cannot check: {reason}"), None)
+        }
+    };
+    let steps: Vec<_> =
+        test.passed.iter().map(|(step, detail)| (*step, true, detail)).chain(failed).collect();
+    let checks = steps
+        .iter()
+        .map(|(step, passed, detail)| json!({ "check": step, "passed": passed, "detail": detail }));
+    let report = json!({ verb: outcome.is_ok(), "verdict": verdict, "checks": checks.collect::<Value>(), "evidence": test.evidence });
+    output.print(&report, |_| {
+        let line = |(step, passed, detail): &(&str, bool, &String)| {
+            format!(
+                "{step:<13} {}  {}\n",
+                if *passed { "ok" } else { "FAILED" },
+                printable::escape_line(detail)
+            )
+        };
+        format!(
+            "{}{}\n",
+            steps.iter().map(line).collect::<String>(),
+            printable::escape_line(&verdict)
+        )
+    })?;
+    Ok(code)
+}
+
+/// Returns the questions that the node's own parsers make of a request `body`. `response` is the file with the answer.
+fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, CliError> {
+    let usage = |reason: &dyn std::fmt::Display| {
+        CliError::Usage(format!("cannot read the question: {reason}"))
+    };
+    let program = find_sibling_binary("bizra-api")
+        .ok_or_else(|| usage(&"bizra-api is neither next to bizra nor in PATH"))?;
+    let parse = || {
+        let mut child = Command::new(program)
+            .arg(PARSE_REQUEST_ARGUMENT)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        // The child reads all its input before it writes.
+        child
+            .stdin
+            .take()
+            .map_or(Ok(()), |mut input| write!(input, "{}", json!([body, response])))?;
+        std::io::Result::Ok(serde_json::from_slice::<Result<_, String>>(
+            &child.wait_with_output()?.stdout,
+        )?)
+    };
+    parse().map_err(|error| usage(&error))?.map_err(|reason| usage(&reason))
+}
+
+impl AnswerTest {
+    async fn run(
+        &mut self,
+        bundle: &Bundle,
+        questions: &[Question],
+        model: Option<PathBuf>,
+        made: Timestamp,
+    ) -> Result<(), AnswerTestFailure> {
+        let payload =
+            AnswerPayload::from_value(&bundle.envelope["payload"]).map_err(cannot_check)?;
+        if let Some(reason) = self.unsupported_reason(&payload, bundle, questions) {
+            return Err(cannot_check(reason));
+        }
+        let requests =
+            questions.iter().map(|it| InferenceRequest::from_record(&payload, it, bundle.salt));
+        let request = requests.flatten().find(|it| it.is_answered_by(&payload));
+        let request = request.ok_or_else(|| {
+            AnswerTestFailure::Refuted(
+                "question",
+                "does not match the hash in the envelope".to_owned(),
+            )
+        })?;
+        self.passed.push(("question", "matches the recorded request".to_owned()));
+        let source = self.find_model(&payload, model)?;
+        let mut generated = GenerationResult::from(&payload);
+        generated.reasoning.clone_from(&bundle.reasoning);
+        match self.method {
+            AnswerTestMethod::Check => {
+                self.check(source, &request, &ClaimedAnswer::from(&generated), made).await
+            }
+            AnswerTestMethod::Regenerate => {
+                self.regenerate(&source, &request, &payload, made).await
+            }
+        }
     }
 
-    let engine = match start_engine(&recorded, &source, config).await {
-        Ok(engine) => engine,
-        Err(reason) => {
-            replay.record_check("engine", false, reason);
+    fn unsupported_reason(
+        &self,
+        payload: &AnswerPayload,
+        bundle: &Bundle,
+        questions: &[Question],
+    ) -> Option<&'static str> {
+        // The earliest versions recorded no engine.
+        let is_from_engine =
+            payload.engine.is_some() || payload.tier.as_deref() == Some(Tier::Edge.as_str());
+        let has_images = |it: &Question| {
+            it.messages.iter().any(|it| !it.images.is_empty())
+                && bundle.salt.is_none_or(|salt| it.salted_hash(salt) == payload.prompt_hash)
+        };
+        Some(if payload.r#type != INFERENCE {
+            "the gates refused this answer, so its text is not recorded"
+        } else if !is_from_engine {
+            "a model server wrote this answer, and its template and samplers are not recorded; test the server with bizra check-endpoint"
+        } else if payload.egress.iter().any(|it| !it.redacted.is_empty()) {
+            "the model read placeholders instead of the secrets in this question"
+        } else if payload.is_salted() && bundle.salt.is_none() {
+            "the file lacks the salt of the question's hash; use the whole response, or a bundle with the question"
+        } else if questions.iter().any(has_images) {
+            "answers to images cannot be checked"
+        } else if self.method == AnswerTestMethod::Check
+            && payload.thoughts_hash.is_some()
+            && bundle.reasoning.is_empty()
+        {
+            "the file lacks the model's reasoning, of which the envelope has only the hash; use the whole response, or export it with --response"
+        } else if self.method == AnswerTestMethod::Regenerate && !payload.tool_calls.is_empty() {
+            "tool calls are not regenerated; use bizra envelope check"
+        } else {
             return None;
-        }
-    };
-    // A different build may round differently and so pick a different token.
-    let ours = engine.build_id();
-    let is_same_engine = recorded.engine.as_deref() == Some(ours);
-    let detail = match &recorded.engine {
-        Some(_) if is_same_engine => ours.to_owned(),
-        Some(theirs) => format!("another build: recorded {theirs}, running {ours}"),
-        None => format!("build not recorded; running {ours}"),
-    };
-    // Not a failure by itself: the text may still match.
-    replay.record_check("engine", true, detail);
-    let text = match regenerate(&*engine, &request, &recorded, made).await {
-        Ok(text) => text,
-        Err(error) => {
-            replay.record_check("text", false, error.to_string());
-            return None;
-        }
-    };
+        })
+    }
 
-    match first_difference(&text, &recorded.text) {
-        None => replay.record_check("text", true, format!("the same {} bytes", text.len())),
-        Some(at) => {
-            let why = match &recorded.engine {
-                Some(engine) if !build_id::is_built_in(engine) => {
-                    "; llama.cpp may choose between nearly tied tokens differently when other requests \
-                     run or ran beside this one, so this proves nothing"
-                }
-                _ if is_same_engine => "",
-                _ => "; another build may generate different text, so this proves nothing",
-            };
-            replay.record_check("text", false, format!("differs at byte {at}{why}"))
+    /// Returns the model `given` by the user, else the installed one that the payload names, else the demo, if it has the
+    /// signed digest.
+    fn find_model(
+        &mut self,
+        payload: &AnswerPayload,
+        given: Option<PathBuf>,
+    ) -> Result<ModelSource, AnswerTestFailure> {
+        let signed = payload
+            .model_digest
+            .as_deref()
+            .ok_or_else(|| cannot_check("the envelope names no model digest"))?;
+        let installed = || find_installed_model(&self.config, Path::new(&payload.model));
+        let path = given.as_deref().map(|it| resolve_model(&self.config, it)).or_else(installed);
+        let source = path.map_or(DEMO, ModelSource::Path);
+        let found = match signed.starts_with("blake3:") {
+            true => compute_blake3_digest(&source),
+            false => compute_model_digest(&source, None).map(|it| it.digest),
+        };
+        let name = given.as_deref().unwrap_or(Path::new(&payload.model)).display();
+        match found
+            .map_err(|error| cannot_check(format!("cannot read the model {name}: {error}")))?
+        {
+            found if found == signed => self.passed.push(("model", found)),
+            found if given.is_some() => {
+                return Err(AnswerTestFailure::Refuted(
+                    "model",
+                    format!("digest is {found}, but the envelope names {signed}"),
+                ));
+            }
+            _ => {
+                return Err(cannot_check(format!(
+                    "the model {} ({signed}) is not installed; pass its file with --model",
+                    payload.model
+                )));
+            }
+        }
+        Ok(source)
+    }
+
+    async fn check(
+        &mut self,
+        source: ModelSource,
+        request: &InferenceRequest,
+        answer: &ClaimedAnswer,
+        made: Timestamp,
+    ) -> Result<(), AnswerTestFailure> {
+        let (mut checker, _) = new_checker(source, &self.config).map_err(cannot_check)?;
+        let evidence =
+            Box::pin(checker.check(request, answer, made)).await.map_err(cannot_check)?;
+        self.evidence = Some(evidence);
+        match evidence.verdict() {
+            CheckVerdict::Accepted => self.passed.push(("text", describe_evidence(&evidence))),
+            CheckVerdict::Refused => {
+                return Err(AnswerTestFailure::Refuted("text", describe_evidence(&evidence)));
+            }
+            CheckVerdict::CannotCheck(reason) => return Err(cannot_check(reason)),
+        }
+        Ok(())
+    }
+
+    async fn regenerate(
+        &mut self,
+        source: &ModelSource,
+        request: &InferenceRequest,
+        payload: &AnswerPayload,
+        made: Timestamp,
+    ) -> Result<(), AnswerTestFailure> {
+        if !request.is_deterministic() {
+            return Err(cannot_check(
+                "the answer was sampled without a seed that this version can replay; use bizra envelope check",
+            ));
+        }
+        let theirs = payload.engine.as_deref();
+        let engine = start_engine(theirs, source, &self.config).await.map_err(cannot_check)?;
+        // A different build may round differently and so pick a different token. The text may still match.
+        let ours = engine.build_id();
+        self.passed.push((
+            "engine",
+            match theirs {
+                Some(theirs) if theirs == ours => ours.to_owned(),
+                Some(theirs) => format!("another build: recorded {theirs}, running {ours}"),
+                None => format!("build not recorded; running {ours}"),
+            },
+        ));
+        let text =
+            regenerate_parts(&*engine, request, payload, made).await.map_err(cannot_check)?;
+        let Some(at) = first_difference(&text, payload.text.as_deref().unwrap_or_default()) else {
+            self.passed.push(("text", format!("the same {} bytes", text.len())));
+            return Ok(());
+        };
+        let caveat = match theirs {
+            Some(engine) if !build_id::is_built_in(engine) => {
+                "; llama.cpp may choose between nearly tied tokens differently when other requests \
+                 run or ran beside this one, so this proves nothing"
+            }
+            _ if theirs == Some(ours) => "",
+            _ => "; another build may generate different text, so this proves nothing",
+        };
+        Err(AnswerTestFailure::Refuted("text", format!("differs at byte {at}{caveat}")))
+    }
+}
+
+/// Describes the evidence on an answer in one line.
+pub(super) fn describe_evidence(evidence: &AnswerEvidence) -> String {
+    let AnswerEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
+        *evidence;
+    let odds = match log_likelihood_ratio.abs() / std::f64::consts::LN_10 {
+        digits @ ..6.0 => format!("{:.0}", 10_f64.powf(digits)),
+        digits => format!("10^{digits:.0}"),
+    };
+    let favored = match discrepancy {
+        _ if log_likelihood_ratio <= 0.0 => "this model and these parameters",
+        Discrepancy::Weights => "another model or quantization",
+        Discrepancy::Temperature => "another temperature",
+        Discrepancy::Seed => "another seed or model",
+    };
+    match impossible_tokens {
+        0 if (-1.0..REFUSAL_LOG_RATIO).contains(&log_likelihood_ratio) => {
+            format!(
+                "the model could have chosen all {tokens} tokens, but they are too few to rule out another"
+            )
+        }
+        0 => format!("{tokens} tokens favor {favored} by {odds} to 1"),
+        _ if log_likelihood_ratio <= 0.0 => {
+            format!("the model cannot have chosen {impossible_tokens} of {tokens} tokens")
+        }
+        _ => format!(
+            "{tokens} tokens favor {favored} by {odds} to 1; the model cannot have chosen {impossible_tokens} of them"
+        ),
+    }
+}
+
+/// Creates a checker for the model at `source`, and returns it with the model's header.
+///
+/// # Errors
+/// The reason why no engine can run the model.
+pub(super) fn new_checker(
+    source: ModelSource,
+    config: &Config,
+) -> Result<(AnswerChecker, ModelHeaderInfo), String> {
+    let header = match &source {
+        ModelSource::Path(path) => inspect_model_headers(std::slice::from_ref(path), true)
+            .pop()
+            .unwrap_or_else(|| Err(String::new()))?,
+        ModelSource::Embedded { name, bytes, .. } => {
+            inspect_bytes(bytes, name).map_err(|error| error.to_string())?
         }
     };
-    Some(())
+    // llama.cpp may check what it is not configured to generate.
+    let edge = EdgeConfig { engine: Engine::Auto, ..config.inference.edge.clone() };
+    let llama = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
+    Ok((AnswerChecker::new(source, header.clone(), llama), header))
 }
 
 /// Regenerates a signed answer. An answer that failed over between backends has several parts: each is regenerated from
 /// the recorded text before it, up to the first part that differs.
-async fn regenerate(
+async fn regenerate_parts(
     engine: &dyn EngineProcess,
     request: &InferenceRequest,
-    recorded: &RecordedAnswer,
+    payload: &AnswerPayload,
     created_at: Timestamp,
 ) -> Result<String, ServerError> {
-    let mut text = generate_text(engine, request, created_at).await?;
-    for seam in &recorded.resume_offsets {
-        let Some(sent) = recorded.text.get(..*seam).filter(|sent| text.starts_with(sent)) else {
-            break;
-        };
+    let signed = payload.text.as_deref().unwrap_or_default();
+    let (mut text, mut offset) = (generate_text(engine, request, created_at).await?, 0_usize);
+    for part in payload.parts.split_last().map_or(&[][..], |(_, before)| before) {
+        offset = offset.saturating_add(part.text_bytes);
+        let Some(sent) = signed.get(..offset).filter(|sent| text.starts_with(sent)) else { break };
         let prefix = AnswerPrefix { text: sent.to_owned(), ..AnswerPrefix::default() };
-        if text != recorded.text && engine.can_prefill(request, &prefix) {
+        if text != signed && engine.can_prefill(request, &prefix) {
             let rest = InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
             text = sent.to_owned() + &generate_text(engine, &rest, created_at).await?;
         }
@@ -229,41 +423,27 @@ async fn regenerate(
     Ok(text)
 }
 
-/// Records whether the answer is statistically consistent with the model at `temperature`.
-fn record_likelihood_check(
-    score: Result<AnswerPlausibilityScore, impl Display>,
-    temperature: f64,
-    replay: &mut ReplayReport,
-) {
-    match score {
-        Ok(fit) => {
-            let AnswerPlausibilityScore { tokens, possible, mean_gap, largest_gap, deviation } =
-                fit;
-            let detail = format!(
-                "the model could have chosen {possible} of {tokens} tokens; mean gap {mean_gap:.3}, largest \
-                 {largest_gap:.2}, deviation {deviation:.1}"
-            );
-            replay.record_check("text", fit.is_plausible_model_output(temperature), detail);
-        }
-        Err(error) => _ = replay.record_check("text", false, error.to_string()),
-    }
-}
-
 /// Returns the path of the installed model called `name`.
-fn find_installed_model(config: &Config, name: Option<&str>) -> Option<PathBuf> {
+fn find_installed_model(config: &Config, name: &Path) -> Option<PathBuf> {
     let mut config = config.clone();
-    config.inference.edge.model = Some(name?.into());
+    config.inference.edge.model = Some(name.to_owned());
     installed_model_path(&config)
 }
 
-/// Starts the kind of engine that generated the answer, since engines differ numerically.
+/// Returns the path that a `--model` argument stands for: a file, or else the name of an installed model.
+pub(super) fn resolve_model(config: &Config, model: &Path) -> PathBuf {
+    find_installed_model(config, model)
+        .filter(|_| !model.exists())
+        .unwrap_or_else(|| model.to_owned())
+}
+
+/// Starts the kind of engine that has the `recorded` id, since engines differ numerically.
 async fn start_engine(
-    recorded: &RecordedAnswer,
+    recorded: Option<&str>,
     source: &ModelSource,
     config: &Config,
 ) -> Result<Box<dyn EngineProcess>, String> {
-    let theirs = recorded.engine.as_deref().filter(|engine| !build_id::is_built_in(engine));
-    let Some(theirs) = theirs else {
+    let Some(theirs) = recorded.filter(|engine| !build_id::is_built_in(engine)) else {
         let engine = BuiltInEngine::start_standalone(source).await;
         return Ok(Box::new(engine.map_err(|error| error.to_string())?));
     };
@@ -281,89 +461,4 @@ async fn start_engine(
     let settings = LlamaServerSettings { parallel: 1, ..settings };
     let server = LlamaServer::start(path, &settings).await;
     Ok(Box::new(server.map_err(|error| error.to_string())?))
-}
-
-/// Parses the original request from a JSON body: that of `/api/v1/inference/generate`, or one with `messages` as in the
-/// OpenAI and Anthropic APIs.
-///
-/// # Errors
-/// Fails if the body has neither format, or refers to preferences.
-pub(super) fn parse_request(text: &str) -> Result<OriginalRequestInput, CliError> {
-    let usage = |reason: &str| CliError::Usage(format!("--request: {reason}"));
-    let body: Value = serde_json::from_str(text).map_err(|error| usage(&error.to_string()))?;
-    let string = |value: &Value| value.as_str().map(str::to_owned);
-    if body["preferences_of"].is_string() || body["bizra"]["preferences_of"].is_string() {
-        let error = "the request used stored preferences, whose text is not in this file; pass --prompt, and \
-                     set --system to the system prompt, an empty line, and the response's preferences.text";
-        return Err(usage(error));
-    }
-    if let Some(prompt) = string(&body["prompt"]) {
-        return Ok(OriginalRequestInput {
-            prompt,
-            system: string(&body["system"]),
-            history: Vec::new(),
-        });
-    }
-    let messages = body["messages"].as_array();
-    let messages = messages
-        .ok_or_else(|| usage("the request body has neither a prompt nor a messages field"))?;
-    // In Anthropic's API the system prompt is a top-level field.
-    let mut turns = Vec::from_iter(message_content_text(&body["system"]).map(ChatTurn::system));
-    for message in messages {
-        let text = message_content_text(&message["content"])
-            .ok_or_else(|| usage("a message has no text"))?;
-        turns.push(match message["role"].as_str() {
-            Some("system" | "developer") => ChatTurn::system(text),
-            Some("user") => ChatTurn::user(text),
-            Some("assistant") => ChatTurn::assistant(text)
-                .with_reasoning(message["reasoning_content"].as_str().unwrap_or_default()),
-            _ => return Err(usage("a message has a missing or unsupported role")),
-        });
-    }
-    let Conversation { system, history, prompt } =
-        Conversation::from_messages(turns).ok_or_else(|| usage("the messages array is empty"))?;
-    Ok(OriginalRequestInput { prompt: prompt.text().to_owned(), system, history })
-}
-
-/// Returns the text of a message's `content`, which is a string or an array of text parts.
-fn message_content_text(content: &Value) -> Option<String> {
-    match content {
-        Value::String(text) => Some(text.clone()),
-        Value::Array(parts) => {
-            let texts: Option<Vec<_>> = parts.iter().map(|part| part["text"].as_str()).collect();
-            texts.map(|texts| texts.join("\n"))
-        }
-        _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_request_is_parsed_from_either_body_format() {
-        let plain = parse_request(r#"{"prompt":"p","system":"s","max_tokens":3}"#).unwrap();
-        assert_eq!((plain.prompt.as_str(), plain.system.as_deref()), ("p", Some("s")));
-        let beside = parse_request(r#"{"system":"s","messages":[{"role":"user","content":"p"}]}"#);
-        assert_eq!(beside.unwrap().system.as_deref(), Some("s"));
-        let chat = parse_request(
-            r#"{"messages":[{"role":"system","content":"s"},{"role":"user","content":"a"},
-                {"role":"assistant","content":"b"},
-                {"role":"user","content":[{"type":"text","text":"p"}]}]}"#,
-        )
-        .unwrap();
-        let history = vec![ChatTurn::user("a"), ChatTurn::assistant("b")];
-        assert_eq!(chat, OriginalRequestInput { history, ..plain });
-        for body in [
-            r#"{"prompt":"p","preferences_of":"ann"}"#,
-            r#"{"messages":[{"role":"user","content":"p"}],"bizra":{"preferences_of":"ann"}}"#,
-            "",
-            "[]",
-            "{}",
-            r#"{"messages":[{"role":"tool","content":"x"}]}"#,
-        ] {
-            assert!(matches!(parse_request(body), Err(CliError::Usage(_))), "{body}");
-        }
-    }
 }

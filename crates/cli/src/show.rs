@@ -171,6 +171,9 @@ pub(crate) fn format_generation_summary(answer: &Value, machine: Option<&str>) -
     if let Some(rate) = answer["tokens_per_second"].as_f64() {
         let _ = write!(line, ", {rate:.1} tokens/s");
     }
+    if answer["served_model"].is_string() {
+        let _ = write!(line, ", served as {}", format_json_for_terminal(&answer["served_model"]));
+    }
     if answer["degraded"] == true {
         let _ = write!(
             line,

@@ -28,7 +28,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bizra_domain::inference::request::RequestLimits;
-use bizra_domain::ledger::KeyTerms;
+use bizra_domain::ledger::ApiKeyLimits;
 use bizra_proof::envelope::LogRetention;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -565,11 +565,11 @@ pub struct GossipConfig {
 
 impl GossipConfig {
     /// Returns the rate limit and token budget for federation members without their own API key.
-    pub fn default_member_limits(&self) -> KeyTerms {
-        KeyTerms {
+    pub fn default_member_limits(&self) -> ApiKeyLimits {
+        ApiKeyLimits {
             tokens_per_day: Some(self.member_tokens_per_day).filter(|it| *it > 0),
             requests_per_minute: Some(self.member_requests_per_minute).filter(|it| *it > 0),
-            ..KeyTerms::default()
+            ..ApiKeyLimits::default()
         }
     }
 }

@@ -63,6 +63,17 @@ pub enum RedactionMode {
     Allow,
 }
 
+impl RedactionMode {
+    /// Name of the mode in the configuration and in envelopes.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Redact => "redact",
+            Self::Refuse => "refuse",
+            Self::Allow => "allow",
+        }
+    }
+}
+
 impl Default for RedactionConfig {
     fn default() -> Self {
         Self {

@@ -284,7 +284,7 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
 }
 
 /// Command-line arguments of `llama-server` that users may not override, because the node sets them itself.
-const RESERVED_ARGS: [&str; 16] = [
+const RESERVED_ARGS: [&str; 22] = [
     "-m",
     "--model",
     "-hf",
@@ -301,6 +301,12 @@ const RESERVED_ARGS: [&str; 16] = [
     "--control-vector",
     "--no-kv-unified",
     "--no-slots",
+    "--grammar",
+    "--grammar-file",
+    "-j",
+    "--json-schema",
+    "-jf",
+    "--json-schema-file",
 ];
 
 fn validate_model_settings(
@@ -336,7 +342,7 @@ fn validate_model_settings(
         Some(reserved) => Err(invalid_value_error(
             key("engine_args"),
             format!(
-                "must not contain {reserved}: the node itself sets llama-server's context size, slots, address and model weights, and records them in its envelopes"
+                "must not contain {reserved}: the node itself sets llama-server's context size, slots, address, grammar and model weights, and records them in its envelopes"
             ),
         )),
         None => Ok(()),

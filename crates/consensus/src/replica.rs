@@ -342,8 +342,10 @@ impl Replica {
                 // A polka overrides the local verdict: some validators are locked on the block and would stay locked
                 // forever.
                 let is_valid = is_acceptable && block.header.at_ms <= latest_ms
-                    || rounds
-                        .has_polka(signed.ballot.valid_round.unwrap_or(signed.ballot.round), id);
+                    || rounds.has_prevote_quorum(
+                        signed.ballot.valid_round.unwrap_or(signed.ballot.round),
+                        id,
+                    );
                 Some(WalEntry::Proposal(signed, block, is_valid))
             }
             ReplicaMessage::Vote(vote) => Some(WalEntry::Vote(vote)),

@@ -142,7 +142,7 @@ impl VotingRounds {
     }
 
     /// Whether a polka (a quorum of prevotes) is known for the block in this round.
-    pub(crate) fn has_polka(&self, round: u32, id: Digest) -> bool {
+    pub(crate) fn has_prevote_quorum(&self, round: u32, id: Digest) -> bool {
         self.core.polka_certificate(round.into(), &id).is_some()
     }
 

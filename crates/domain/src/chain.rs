@@ -29,7 +29,8 @@ pub const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
 
 /// Maximum number of open governance motions that one validator supports; supporting another drops the oldest.
 const BACKED_MOTIONS_MAX: usize = 8;
-/// Maximum number of transparency logs per validator. Copying its store starts a new log.
+/// Maximum number of transparency logs that the chain tracks per validator. A validator starts a new log whenever it runs
+/// from a copy of its database, such as a restored backup.
 const LOGS_MAX: usize = 8;
 
 /// Quorum size for a validator set: more than two thirds.

@@ -36,7 +36,8 @@ impl FederationMode {
 /// Reason why a member cannot serve requests, for operators. Variants are ordered most informative first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum PeerTrouble {
+#[schema(as = PeerTrouble)]
+pub enum PeerUnavailableReason {
     /// The host is reachable, but no node listens at the address.
     NothingListens,
     /// A different node responds at the address.
@@ -105,7 +106,7 @@ pub struct Peer {
     pub checked_answers: u64,
     /// Number of the peer's spot-checked answers that did not come from the model that they name.
     pub foreign_answers: u64,
-    /// Envelope of the peer's last answer that failed a spot check, signed by the peer; null unless the caller has the
+    /// Bundle, without the question, of the peer's last answer that failed a spot check; null unless the caller has the
     /// owner's token.
     #[schema(required, value_type = Option<Object>)]
     pub evidence: Option<Value>,
@@ -123,7 +124,7 @@ pub struct Peer {
     pub note: Option<String>,
     /// Machine-readable reason why no requests are routed to the peer; null while they are.
     #[schema(required)]
-    pub trouble: Option<PeerTrouble>,
+    pub trouble: Option<PeerUnavailableReason>,
     /// Whether the connection is relayed through another member, because there is no direct route.
     #[serde(rename = "relayed")]
     pub is_relayed: bool,

@@ -5,12 +5,13 @@ pub mod affinity;
 pub mod answer;
 pub mod anthropic;
 pub mod breaker;
+pub mod check;
 pub mod continuation;
 pub mod conversation;
 pub mod egress;
 pub mod estimate;
 pub mod fairness;
-pub mod fit;
+
 pub mod image;
 pub mod kv_cache;
 pub mod logprobs;
@@ -34,7 +35,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bizra_proof::answer::AttemptSummary;
 use bizra_proof::envelope::ParentRef;
+use bizra_proof::question::Salt;
 pub use error::{
     BackendError, BackendHealthSignal, CAPABILITY_FIELDS, InferenceError, TimeoutStage,
 };
@@ -147,7 +150,28 @@ pub struct Sampling {
     pub logit_bias: BTreeMap<u32, f64>,
 }
 
+/// Reduces a seed to llama.cpp's 32 bits, of which the maximum means random.
+pub fn seed_as_u32(seed: u64) -> u32 {
+    (seed % u64::from(u32::MAX)) as u32
+}
+
 impl Sampling {
+    /// Fills in the defaults of a node's own engines, so that the result determines every sampler.
+    #[must_use]
+    pub fn with_engine_defaults(self) -> Self {
+        let temperature = Some(self.temperature.unwrap_or(TEMPERATURE_DEFAULT));
+        if temperature == Some(0.0) {
+            return self;
+        }
+        Self {
+            temperature,
+            top_k: self.top_k.or(Some(TOP_K_DEFAULT)),
+            top_p: self.top_p.or(Some(TOP_P_DEFAULT)),
+            min_p: self.min_p.or(Some(MIN_P_DEFAULT)),
+            ..self
+        }
+    }
+
     /// Lists the parameters that are set, other than `temperature`, `top_p` and `seed`, under the names that envelopes,
     /// Ollama and llama.cpp use.
     pub fn extra_parameters(&self) -> impl Iterator<Item = (&'static str, Value)> {
@@ -267,6 +291,13 @@ pub struct InferenceRequest {
     pub is_from_peer: bool,
     /// Prompt caches are shared only between requests with the same salt. Set by the router; `None` for the owner.
     pub cache_salt: Option<String>,
+    /// Salt of the envelope's `prompt_hash`. Set by the router, or by the member that asks; `None` if that member runs
+    /// an earlier version, which expects unsalted hashes.
+    #[serde(skip)]
+    pub salt: Option<Salt>,
+    /// Id by which the client names its conversation, whose envelopes are then linked.
+    #[serde(skip)]
+    pub session_id: Option<String>,
     /// Whether text is streamed to the caller, and so cannot be retracted. Set by the router.
     pub is_streamed: bool,
     /// Pins the request to one backend, by its name or a member's node id.
@@ -284,9 +315,10 @@ fn deserialize_effort<'de, D: Deserializer<'de>>(
 }
 
 /// Reason why generation ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FinishReason {
     /// The model ended its answer, or generated a stop sequence.
+    #[default]
     Stop,
     /// `max_tokens` or the end of the context window was reached.
     Length,
@@ -309,7 +341,7 @@ impl FinishReason {
 }
 
 /// Result of a request at one backend, with usage and timings.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct GenerationResult {
     /// Generated text, without the prompt and the stop sequence.
     pub text: String,
@@ -328,13 +360,18 @@ pub struct GenerationResult {
     pub logprobs: Vec<TokenLogprobs>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
-    /// Sampling parameters actually used; set only if the model's configured defaults were merged into those of the
-    /// request.
+    /// Text of each generated token, if a node's own engine followed a schema; see [`check::ClaimedAnswer`].
+    pub token_texts: Vec<String>,
+    /// Sampling parameters that were used, if the backend or the router added to those of the request.
     pub sampling: Option<Box<Sampling>>,
     /// Model name.
     pub model: String,
-    /// Digest of the model's files, as the backend reports it (`blake3:` and hex for edge).
+    /// Name with which a model server replied, if it is not `model`.
+    pub served_model: Option<String>,
+    /// Digest of the model's files, as the backend reports it (`sha256:` and hex for edge).
     pub model_digest: Option<String>,
+    /// Hex SHA-256 of each safetensors file that the model was converted from.
+    pub converted_from: Vec<String>,
     /// Number of prompt tokens.
     pub prompt_tokens: usize,
     /// Number of prompt tokens served from the prompt cache, if the server reports it.
@@ -510,6 +547,18 @@ pub struct BackendAttempt {
     pub elapsed: Duration,
 }
 
+/// Whether the node's own engine answered at the first attempt, in which case the attempts are not worth listing.
+pub fn is_direct_answer(tier: Tier, attempts: &[BackendAttempt]) -> bool {
+    tier == Tier::Edge && attempts.len() == 1
+}
+
+impl From<&BackendAttempt> for AttemptSummary {
+    fn from(attempt: &BackendAttempt) -> Self {
+        let (tier, outcome) = (attempt.tier.to_string(), attempt.outcome.to_owned());
+        Self { tier, backend: attempt.backend.clone(), outcome, ms: attempt.elapsed_ms() }
+    }
+}
+
 impl BackendAttempt {
     /// Duration in milliseconds, rounded to three decimals, so that responses and envelopes show the same number.
     pub fn elapsed_ms(&self) -> f64 {
@@ -569,26 +618,13 @@ mod tests {
         let finish_reason =
             if calls.is_empty() { FinishReason::Stop } else { FinishReason::ToolCalls };
         GenerationResult {
-            reasoning_blocks: Vec::new(),
-            sent_sha256: None,
             text: text.to_owned(),
-            reasoning: String::new(),
-            stop_sequence: None,
             calls: calls.iter().map(call).collect(),
-            logprobs: Vec::new(),
-            vectors: Vec::new(),
-            sampling: None,
-            model: String::new(),
-            model_digest: None,
             prompt_tokens: 1,
-            cached_tokens: None,
             completion_tokens: 1,
-            is_estimated: false,
-            engine: None,
             finish_reason,
-            parent: None,
-            time_to_first_token: Duration::ZERO,
-            duration: Duration::ZERO,
+
+            ..GenerationResult::default()
         }
     }
 

@@ -11,15 +11,16 @@ use std::ops::{Add, AddAssign, Neg};
 
 use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
+use bizra_proof::question::Salt;
 pub use budget::{ApiKeyBudgets, ApiKeyDenial, TokenReservation, UsageEstimate};
 pub use key::{
-    ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, KeyTerms, StoredApiKey, ledger_account_name,
+    ApiKeyLimits, ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, StoredApiKey, ledger_account_name,
 };
 pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::rate::ClientAddr;
+use crate::rate::ClientIdentity;
 
 /// Usage ledger account of the node's owner, charged for clients without an API key.
 pub const OWNER: &str = "owner";
@@ -149,10 +150,10 @@ pub struct LedgerEntry {
 ///
 /// The id includes a key's digest: a key that replaces a revoked one of the same name inherits the account, but may
 /// belong to another person.
-pub fn client_data_owner_id(client: ClientAddr, account: &str) -> String {
+pub fn client_data_owner_id(client: ClientIdentity, account: &str) -> String {
     match client {
-        ClientAddr::Anonymous => ANONYMOUS.to_owned(),
-        ClientAddr::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
+        ClientIdentity::Anonymous => ANONYMOUS.to_owned(),
+        ClientIdentity::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
         _ => account.to_owned(),
     }
 }
@@ -162,14 +163,20 @@ pub fn account_from_owner_id(owner: &str) -> &str {
     owner.split_once('#').map_or(owner, |(account, _)| account)
 }
 
-/// Usage charge for an answer, and the client that may read its envelope. Stored together with the envelope.
+/// Private data that is stored atomically with the envelope of an answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UsageChargeWithOwner {
+pub struct AnswerAttribution {
     /// The charge for the answer.
     #[serde(flatten)]
     pub debit: LedgerEntry,
     /// Id of the client that may read the envelope, made by [`client_data_owner_id`]. `None` in records of earlier versions.
     pub owner: Option<String>,
+    /// Salt of the answer's `prompt_hash`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub salt: Option<Salt>,
+    /// Id of the answer's conversation, and the number of its turn.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turn: Option<(String, u64)>,
 }
 
 impl LedgerEntry {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Identity of a client. IPv6 addresses are grouped by /64, because one subscriber holds a whole prefix (RFC 6177).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ClientAddr {
+pub enum ClientIdentity {
     /// An IPv4 address.
     V4(u32),
     /// The first 64 bits of an IPv6 address.
@@ -21,7 +21,7 @@ pub enum ClientAddr {
     Agent([u8; 24]),
 }
 
-impl ClientAddr {
+impl ClientIdentity {
     /// Whether the client is an API key holder or a federation member, who must not learn the node's addresses and file
     /// paths.
     pub fn is_api_key_or_member(self) -> bool {
@@ -29,7 +29,7 @@ impl ClientAddr {
     }
 }
 
-impl From<IpAddr> for ClientAddr {
+impl From<IpAddr> for ClientIdentity {
     fn from(address: IpAddr) -> Self {
         match address.to_canonical() {
             IpAddr::V4(v4) => Self::V4(v4.to_bits()),
@@ -67,7 +67,7 @@ type BucketFullAt = u64;
 #[derive(Debug)]
 pub struct ClientTokenBuckets<const KINDS: usize> {
     rules: [Option<TokenBucketParams>; KINDS],
-    clients: HashMap<ClientAddr, [BucketFullAt; KINDS]>,
+    clients: HashMap<ClientIdentity, [BucketFullAt; KINDS]>,
     clients_max: usize,
     newcomers: [BucketFullAt; KINDS],
     /// Earliest time of the next sweep for idle clients.
@@ -90,7 +90,7 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
     /// The time until a token is available, if the bucket is empty.
     pub fn try_take_token(
         &mut self,
-        client: ClientAddr,
+        client: ClientIdentity,
         kind: usize,
         now_ns: u64,
     ) -> Result<(), Duration> {
@@ -109,7 +109,7 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
 
     fn buckets_for_client(
         &mut self,
-        client: ClientAddr,
+        client: ClientIdentity,
         now_ns: u64,
     ) -> &mut [BucketFullAt; KINDS] {
         if self.clients.len() >= self.clients_max && !self.clients.contains_key(&client) {
@@ -144,8 +144,8 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000_000;
-    const A: ClientAddr = ClientAddr::V4(1);
-    const B: ClientAddr = ClientAddr::V4(2);
+    const A: ClientIdentity = ClientIdentity::V4(1);
+    const B: ClientIdentity = ClientIdentity::V4(2);
 
     fn buckets(per_second: u32, burst: u32, clients_max: usize) -> ClientTokenBuckets<2> {
         let rule = TokenBucketParams::new(per_second, Duration::from_secs(1), burst);
@@ -184,21 +184,21 @@ mod tests {
     fn too_many_clients_share_and_those_known_lose_nothing() {
         let mut buckets = buckets(1, 2, 10);
         for client in 0..10 {
-            assert_eq!(buckets.try_take_token(ClientAddr::V4(client), 0, 0), Ok(()));
+            assert_eq!(buckets.try_take_token(ClientIdentity::V4(client), 0, 0), Ok(()));
         }
         let newcomers =
-            (10..10_000).filter(|&it| buckets.try_take_token(ClientAddr::V4(it), 0, 0).is_ok());
+            (10..10_000).filter(|&it| buckets.try_take_token(ClientIdentity::V4(it), 0, 0).is_ok());
         assert_eq!(newcomers.count(), 2);
         assert_eq!(buckets.client_count(), 10);
-        assert_eq!(buckets.try_take_token(ClientAddr::V4(5), 0, 0), Ok(()));
+        assert_eq!(buckets.try_take_token(ClientIdentity::V4(5), 0, 0), Ok(()));
         // Idle clients are later swept, which frees entries for others.
-        assert_eq!(buckets.try_take_token(ClientAddr::V4(77), 0, 9 * SECOND), Ok(()));
+        assert_eq!(buckets.try_take_token(ClientIdentity::V4(77), 0, 9 * SECOND), Ok(()));
         assert_eq!(buckets.client_count(), 1);
     }
 
     #[test]
     fn a_network_of_64_bits_is_one_client() {
-        let client = |text: &str| ClientAddr::from(text.parse::<IpAddr>().unwrap());
+        let client = |text: &str| ClientIdentity::from(text.parse::<IpAddr>().unwrap());
         assert_eq!(client("2001:db8:0:1::1"), client("2001:db8:0:1:ffff::9"));
         assert_ne!(client("2001:db8:0:1::1"), client("2001:db8:0:2::1"));
         assert_eq!(client("::ffff:192.0.2.1"), client("192.0.2.1"));

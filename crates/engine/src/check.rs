@@ -1,74 +1,204 @@
-//! Scores a claimed answer against a model by teacher forcing, to check whether that model generated it.
+//! Checks whether a model generated an answer. The model reads the answer (teacher forcing), the answer's tokens are
+//! recovered from its text, and the sampler is replayed against the logits at each position. See ADR 0024.
 
-use bizra_domain::inference::fit::{
-    AnswerPlausibilityScore, ClaimedModelOutput, TokenPlausibilityStats,
-};
-use bizra_domain::inference::{BackendError, InferenceRequest};
+mod built_in;
+mod likelihood;
+mod recovery;
 
-use crate::generate::{GenerateLimits, backend_failure, bad_request_error, map_forward_error};
-use crate::model::EdgeModel;
-use crate::sampler::Sampler;
+use std::ops::Range;
 
-/// Trailing tokens that are not scored if the request has stop strings. A stop string may cut the last token, whose
-/// remainder then tokenizes into tokens that the model never sampled.
-const CUT_TOKENS: usize = 2;
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer, allows_unusual_tokens};
+pub use built_in::check_answer;
+pub use recovery::SENTINEL;
 
-/// Runs the model over the prompt and `answer`, and scores each answer token against the sampling distribution at its
-/// position. Blocks for as long as a prefill of that length.
+use crate::check::likelihood::{ScoredToken, is_possible, log_likelihood_ratio};
+use crate::check::recovery::{RecoveredToken, recover_tokens};
+use crate::constraint::FreeTextDetector;
+use crate::sampler::Candidate;
+
+/// A token with its text.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenPiece {
+    /// Token id.
+    pub id: u32,
+    /// UTF-8 bytes, which may end inside a character. In a prediction, empty for a control token.
+    pub bytes: Vec<u8>,
+}
+
+/// The likeliest tokens at one position, the likeliest first, each with its logit after the bias and the penalties.
+pub type Prediction = Vec<(TokenPiece, f32)>;
+
+/// A model that has read a prompt, and predicts the tokens of a given answer to it.
+pub trait TeacherForcing {
+    /// Failure of the engine.
+    type Error;
+
+    /// Returns the canonical tokens of `text`, without a BOS token.
+    fn tokenize(
+        &mut self,
+        text: &str,
+    ) -> impl Future<Output = Result<Vec<TokenPiece>, Self::Error>>;
+
+    /// Returns the predictions after `answer[..from]`, `answer[..from + 1]` and so on: at least the first, and at most up
+    /// to that after all of `answer`.
+    fn predict(
+        &mut self,
+        answer: &[u32],
+        from: usize,
+    ) -> impl Future<Output = Result<Vec<Prediction>, Self::Error>>;
+}
+
+/// The text that a model is claimed to have generated, with any markup around its reasoning and tool calls.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RawAnswer {
+    /// Stretches of the text that are tokenized separately: all of it, or each recorded token.
+    pieces: Vec<String>,
+    /// Whether `pieces` are the recorded tokens, so that no other tokenization is tried.
+    is_tokenized: bool,
+    /// Byte ranges that were rebuilt with the chat template, and may differ from what the model wrote.
+    rebuilt: Vec<Range<usize>>,
+    end: AnswerEnd,
+}
+
+/// Way in which the text of an answer ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum AnswerEnd {
+    /// With a complete token, at a limit.
+    #[default]
+    Limit,
+    /// With an end-of-generation token, which is checked too.
+    EndToken,
+    /// Perhaps inside a token, which a stop sequence or an incomplete character cut.
+    Cut,
+    /// The answer's own text ends at this byte; the template's follows.
+    At(usize),
+    /// At the first invalid UTF-8, of which the text keeps no trace.
+    Undecodable,
+}
+
+impl RawAnswer {
+    /// Returns the raw text of an answer without separate reasoning, and without tool calls unless one was forced.
+    pub fn from_text(request: &InferenceRequest, answer: &ClaimedAnswer) -> Self {
+        if request.is_constrained() {
+            return Self {
+                pieces: answer.token_texts.clone(),
+                is_tokenized: true,
+                ..Self::default()
+            };
+        }
+        let (text, rest) =
+            answer.text.split_once(char::REPLACEMENT_CHARACTER).unwrap_or((&answer.text, ""));
+        let end = match answer.is_ended {
+            _ if !rest.is_empty() => AnswerEnd::Undecodable,
+            _ if text.len() < answer.text.len() => AnswerEnd::Cut,
+            true if request.stop.is_empty() => AnswerEnd::EndToken,
+            true => AnswerEnd::Cut,
+            false => AnswerEnd::Limit,
+        };
+        Self { pieces: vec![text.to_owned()], end, ..Self::default() }
+    }
+
+    /// Returns the raw text of an answer with reasoning or tool calls, from `rendered`: the chat template's rendering of
+    /// that answer, from the end of the prompt. `None` if the template left out a part of the answer.
+    pub fn from_rendered(rendered: &str, answer: &ClaimedAnswer) -> Option<Self> {
+        let (mut rebuilt, mut end) = (Vec::new(), 0);
+        for verbatim in
+            [answer.reasoning.trim(), answer.text.trim()].into_iter().filter(|it| !it.is_empty())
+        {
+            let start = end + rendered[end..].find(verbatim)?;
+            // The last token before markup may include whitespace that the server trimmed.
+            let exact_end =
+                start + verbatim.trim_end_matches(|it: char| !it.is_whitespace()).trim_end().len();
+            rebuilt.extend([end..start + 1, exact_end..start + verbatim.len()]);
+            end = start + verbatim.len();
+        }
+        rebuilt.push(end..usize::MAX);
+        if let Some(call) = answer.calls.last() {
+            let mut words = [&call.name, &call.arguments]
+                .into_iter()
+                .flat_map(|it| it.split(|it: char| !it.is_alphanumeric()));
+            let last_word = words.rfind(|it| !it.is_empty())?;
+            end += rendered[end..].rfind(last_word)? + last_word.len();
+        }
+        Some(Self {
+            pieces: vec![rendered.to_owned()],
+            is_tokenized: false,
+            rebuilt,
+            end: AnswerEnd::At(end),
+        })
+    }
+}
+
+/// The tokens of an answer with the model's predictions, ready to be weighed.
+#[derive(Clone, Debug)]
+pub struct TeacherForcedAnswer {
+    tokens: Vec<RecoveredToken>,
+    is_complete: bool,
+}
+
+/// Lets `model` read `raw`, the answer to `request`.
 ///
 /// # Errors
-/// [`BackendError::Rejected`] if the answer is empty or the chat template rejects the conversation,
-/// [`BackendError::TooLong`] if prompt and answer exceed the context window, [`BackendError::Cancelled`] if
-/// `should_stop` returns true, and [`BackendError::Failed`] if the model is broken.
-pub fn score_answer(
-    model: &EdgeModel,
+/// Those of `model`.
+pub async fn read_answer<M: TeacherForcing>(
+    model: &mut M,
     request: &InferenceRequest,
-    answer: &ClaimedModelOutput,
-    limits: GenerateLimits,
-    should_stop: &dyn Fn() -> bool,
-) -> Result<AnswerPlausibilityScore, BackendError> {
-    let prompt = model.prompt_tokens(request).map_err(bad_request_error)?;
-    let tokens = model.encode(&answer.text);
-    let (Some(last), false) = (prompt.last(), tokens.is_empty()) else {
-        return Err(bad_request_error("there is no answer to check against the model"));
-    };
-    let context = model.properties().context_length.min(limits.context_tokens_max);
-    let whole = prompt.len() + tokens.len();
-    if whole > context {
-        return Err(BackendError::TooLong { tokens: whole, context });
-    }
-    let vocabulary = model.vocabulary();
-    let mut sampler = Sampler::new(&request.sampling, 0);
-    let said: Vec<u32> =
-        prompt.iter().copied().filter(|token| !vocabulary.is_eog(*token)).collect();
-    sampler.accept(&said);
+    raw: &RawAnswer,
+) -> Result<TeacherForcedAnswer, M::Error> {
+    let (tokens, is_complete) = recover_tokens(model, raw, &request.sampling).await?;
+    Ok(TeacherForcedAnswer { tokens, is_complete })
+}
 
-    let mut session = model.session(whole).map_err(map_forward_error)?;
-    let chunk = limits.prefill_chunk_tokens;
-    if let before @ [_, ..] = &prompt[..prompt.len() - 1] {
-        session.forward(before, chunk, should_stop).map_err(map_forward_error)?;
-    }
-    let mut fits: Vec<Option<TokenPlausibilityStats>> = Vec::with_capacity(tokens.len() + 1);
-    let mut next = tokens.iter();
-    let read: Vec<u32> = [*last].into_iter().chain(tokens.iter().copied()).collect();
-    session
-        .forward_all_logits(&read, chunk, should_stop, &mut |logits: &[f32]| match next.next() {
-            Some(token) => fits.push(sampler.score_token_plausibility(logits, *token)),
-            // If the answer claims to have ended by itself, score the most likely end-of-generation token too.
-            None if answer.is_ended => {
-                let logit = |token: &u32| logits.get(*token as usize).copied().unwrap_or(f32::MIN);
-                let ends = (0..).take(logits.len()).filter(|token| vocabulary.is_eog(*token));
-                let best = ends.max_by(|one, other| logit(one).total_cmp(&logit(other)));
-                fits.extend(best.map(|end| sampler.score_token_plausibility(logits, end)));
+impl TeacherForcedAnswer {
+    /// Weighs the evidence on `answer`. The model read `prompt_tokens` tokens before it. Takes about 0.3 ms per token.
+    pub fn into_evidence(
+        self,
+        request: &InferenceRequest,
+        answer: &ClaimedAnswer,
+        prompt_tokens: usize,
+    ) -> AnswerEvidence {
+        let forced = request.required_tool_call_as_json_schema();
+        let format = forced.as_ref().unwrap_or(request).format.as_deref();
+        let mut detector = format.and_then(FreeTextDetector::new);
+        if let (Some(detector), Some(prefix)) = (&mut detector, &request.prefix) {
+            detector.accept(prefix.text.as_bytes());
+        }
+        let score = |it: RecoveredToken| {
+            let is_free = detector.as_mut().is_some_and(|detector| {
+                let is_free =
+                    detector.allows_all(it.plausible.iter().map(|piece| &piece.bytes[..]));
+                detector.accept(&it.piece.bytes);
+                is_free
+            });
+            ScoredToken {
+                token: it.piece.id,
+                candidates: it.candidates,
+                is_constrained: format.is_some() && !is_free,
             }
-            None => {}
-        })
-        .map_err(map_forward_error)?;
-    if !request.stop.is_empty() {
-        fits.truncate(fits.len().saturating_sub(CUT_TOKENS).max(1));
+        };
+        let scored: Vec<ScoredToken> = self.tokens.into_iter().map(score).collect();
+        let tested = || scored.iter().filter(|it| !it.is_constrained);
+        let (log_likelihood_ratio, discrepancy) = log_likelihood_ratio(&scored, &request.sampling);
+        // Without tools, no token stands for a call.
+        let invented_calls = if request.tools.is_none() { answer.calls.len() } else { 0 };
+        AnswerEvidence {
+            tokens: tested().count() + invented_calls,
+            impossible_tokens: invented_calls
+                + tested()
+                    .filter(|it| !is_possible(it.token, &it.candidates, &request.sampling))
+                    .count(),
+            log_likelihood_ratio,
+            discrepancy,
+            is_complete: self.is_complete,
+            has_ambiguous_tokens: allows_unusual_tokens(&request.sampling),
+            // A writer does not count the start of a continued answer as prompt.
+            has_same_prompt: request.prefix.is_some()
+                || answer.prompt_tokens.is_none_or(|it| it == prompt_tokens),
+        }
     }
-    let fits: Option<Vec<TokenPlausibilityStats>> = fits.into_iter().collect();
-    let fits =
-        fits.ok_or_else(|| backend_failure("the model is broken: its logits are NaN or infinite"))?;
-    Ok(AnswerPlausibilityScore::from_tokens(&fits))
+}
+
+fn to_candidate((piece, logit): &(TokenPiece, f32)) -> Candidate {
+    Candidate { token: piece.id, logit: *logit }
 }

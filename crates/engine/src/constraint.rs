@@ -47,17 +47,55 @@ impl ConstraintFactory {
     /// # Errors
     /// If the schema uses unsupported features, or `format` is a grammar.
     pub(super) fn compile(&self, format: &AnswerFormat) -> Result<GrammarConstraint, String> {
-        let mut schema = match format {
-            AnswerFormat::JsonObject => json!({ "type": "object" }),
-            AnswerFormat::JsonSchema(schema) => schema.clone(),
-            AnswerFormat::Grammar(_) => return Err("the built-in engine cannot constrain output with a grammar; grammars require llama.cpp".to_owned()),
-        };
-        if let Value::Object(schema) = &mut schema {
-            // Small models pad their output with whitespace if allowed to.
-            schema.insert("x-guidance".to_owned(), json!({ "whitespace_flexible": false }));
-        }
-        let parser = self.0.create_parser(TopLevelGrammar::from_json_schema(schema));
-        Ok(GrammarConstraint(Matcher::new(Ok(parser.map_err(|error| format!("{error:#}"))?))))
+        // Small models pad their output with whitespace if allowed to.
+        compile_format(&self.0, format, false).map(GrammarConstraint)
+    }
+}
+
+fn compile_format(
+    factory: &ParserFactory,
+    format: &AnswerFormat,
+    allows_whitespace: bool,
+) -> Result<Matcher, String> {
+    let mut schema = match format {
+        AnswerFormat::JsonObject => json!({ "type": "object" }),
+        AnswerFormat::JsonSchema(schema) => schema.clone(),
+        AnswerFormat::Grammar(_) => return Err("the built-in engine cannot constrain output with a grammar; grammars require llama.cpp".to_owned()),
+    };
+    if let Value::Object(schema) = &mut schema {
+        schema.insert("x-guidance".to_owned(), json!({ "whitespace_flexible": allows_whitespace }));
+    }
+    let parser = factory.create_parser(TopLevelGrammar::from_json_schema(schema));
+    Ok(Matcher::new(Ok(parser.map_err(|error| format!("{error:#}"))?)))
+}
+
+/// Follows structured output byte by byte, to find the positions at which any engine's grammar left the model free.
+///
+/// Grammars for the same schema differ in whitespace and escapes, so only the inside of a string qualifies.
+pub(super) struct FreeTextDetector(Matcher);
+
+impl FreeTextDetector {
+    /// Starts at the beginning of an answer; `None` if `format` cannot be compiled.
+    pub(super) fn new(format: &AnswerFormat) -> Option<Self> {
+        let mut factory = ParserFactory::new_simple(&ApproximateTokEnv::single_byte_env()).ok()?;
+        factory.quiet();
+        compile_format(&factory, format, true).ok().map(Self)
+    }
+
+    /// Whether each of `continuations` may come next, as part of a string that no pattern restricts.
+    pub(super) fn allows_all<'c>(&mut self, continuations: impl Iterator<Item = &'c [u8]>) -> bool {
+        let is_plain = |byte: &u8| *byte >= b' ' && !b"\"\\".contains(byte);
+        continuations.chain([&b"~ z"[..]]).all(|bytes| {
+            let tokens: Vec<u32> = bytes.iter().copied().map(u32::from).collect();
+            !bytes.is_empty()
+                && bytes.iter().all(is_plain)
+                && self.0.validate_tokens(&tokens).ok() == Some(tokens.len())
+        })
+    }
+
+    /// Moves past `bytes`. If the grammar rejects them, no later position is free.
+    pub(super) fn accept(&mut self, bytes: &[u8]) {
+        let _ = self.0.consume_tokens(&bytes.iter().copied().map(u32::from).collect::<Vec<_>>());
     }
 }
 

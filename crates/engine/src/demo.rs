@@ -17,7 +17,7 @@ static BYTES: [u8; include_bytes!("../../../models/bizra-demo.gguf").len()] =
 pub const DEMO: ModelSource = ModelSource::Embedded {
     name: DEMO_NAME,
     bytes: &BYTES,
-    digest: Some("cc202b5afa47bac7dadb887d14f032cd046ef00fddf7760e6d6e54adbf0ac48f"),
+    digest: Some("d7bd65b0b85127ecc81519b27fd460ee81c2ef6c99acb66434e49fe1d273889c"),
 };
 
 #[cfg(test)]
@@ -27,6 +27,6 @@ mod tests {
     #[test]
     fn the_digest_of_the_demo_model_is_its_own() {
         let ModelSource::Embedded { bytes, digest, .. } = DEMO else { panic!("it is a file") };
-        assert_eq!(digest, Some(blake3::hash(bytes).to_hex().as_str()));
+        assert_eq!(digest, Some(bizra_proof::digest::sha256_hex(bytes).as_str()));
     }
 }

@@ -95,11 +95,8 @@ pub fn generate(
         None => getrandom::u64().map_err(backend_failure)?,
     };
     let mut sampler = Sampler::new(&request.sampling, seed);
-    // Exclude the end-of-turn tokens of earlier turns: penalizing them would keep this turn from ending.
+    sampler.accept(&prompt);
     let vocabulary = model.vocabulary();
-    let said: Vec<u32> =
-        prompt.iter().copied().filter(|token| !vocabulary.is_eog(*token)).collect();
-    sampler.accept(&said);
     let mut session = model.session(prompt.len() + max_tokens).map_err(map_forward_error)?;
     let mut answer = AnswerTextAccumulator {
         stream: StopStringDecoder::new(&request.stop),
@@ -133,21 +130,25 @@ pub fn generate(
         }
         input = last;
     }
-    let mut told = Vec::new();
+    let mut generated_logprobs = Vec::new();
+    let (mut token_texts, mut unfinished_character) = (Vec::new(), Vec::new());
     let mut token;
     let mut completion_tokens = 0;
     let mut time_to_first_token = None;
     let mut finish_reason = FinishReason::Length;
     while completion_tokens < max_tokens {
-        let mut logits = session
+        let logits = session
             .forward(input, limits.prefill_chunk_tokens, should_stop)
             .map_err(map_forward_error)?;
-        // Log probabilities use the raw logits, before masking and penalties.
-        let free = wanted.map(|_| logits.clone());
+        let mut choice = sampler.sample(&logits);
         if let Some(constraint) = &mut constraint {
-            constraint.mask_logits(&mut logits).map_err(bad_request_error)?;
+            let mut allowed = logits.clone();
+            constraint.mask_logits(&mut allowed).map_err(bad_request_error)?;
+            // As llama.cpp does, keep a first draw that the grammar allows.
+            if choice.is_some_and(|it| allowed[it as usize] == f32::NEG_INFINITY) {
+                choice = sampler.sample(&allowed);
+            }
         }
-        let choice = sampler.sample(&logits);
         token = [choice.ok_or_else(|| {
             backend_failure("the model is broken: its logits are NaN or infinite")
         })?];
@@ -158,9 +159,15 @@ pub fn generate(
             finish_reason = FinishReason::Stop;
             break;
         }
-        told.extend(free.and_then(|logits| likelihood(&logits, token[0])));
+        sampler.accept(&token);
+        generated_logprobs.extend(likelihood(&logits, token[0]));
         if let Some(constraint) = &mut constraint {
             constraint.accept_token(token[0]).map_err(bad_request_error)?;
+            unfinished_character.extend_from_slice(vocabulary.token_bytes(token[0]));
+            if let Ok(text) = std::str::from_utf8(&unfinished_character) {
+                token_texts.push(text.to_owned());
+                unfinished_character.clear();
+            }
         }
         if answer.push_and_check_stop(model.vocabulary().token_bytes(token[0]))? {
             finish_reason = FinishReason::Stop;
@@ -173,35 +180,32 @@ pub fn generate(
     let duration = started.elapsed();
     let finish_reason = if is_stopped { FinishReason::Stop } else { finish_reason };
     if is_stopped {
-        truncate_logprobs(&mut told, text.len());
+        truncate_logprobs(&mut generated_logprobs, text.len());
     }
-    logprobs.extend(told);
+    logprobs.extend(generated_logprobs);
     let call = ToolCall::parse_constrained_output(&text).filter(|_| is_call);
     Ok(GenerationResult {
-        reasoning_blocks: Vec::new(),
-        sent_sha256: None,
-        vectors: Vec::new(),
-        sampling: None,
+        token_texts,
         finish_reason: if call.is_some() && finish_reason == FinishReason::Stop {
             FinishReason::ToolCalls
         } else {
             finish_reason
         },
-        parent: None,
+
         text: if is_call { String::new() } else { text },
         calls: call.into_iter().collect(),
-        reasoning: String::new(),
+
         stop_sequence,
         logprobs,
         model: model.properties().name.clone(),
-        cached_tokens: None,
-        model_digest: None,
+
         prompt_tokens: prompt.len(),
         completion_tokens,
-        is_estimated: false,
+
         engine: Some(build_id::engine_id().to_owned()),
         time_to_first_token: time_to_first_token.unwrap_or(duration),
         duration,
+        ..GenerationResult::default()
     })
 }
 

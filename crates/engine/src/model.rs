@@ -1,20 +1,25 @@
 //! Loading of a GGUF language model, with its metadata, digest and prompt tokenization.
 
-use std::io;
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
 use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::model_store::index::model_digest;
+use bizra_proof::bytes::to_hex;
+use bizra_proof::digest::sha256_hex;
 use candle_core::quantized::GgmlDType;
 use jiff::Timestamp;
+use sha2::{Digest, Sha256};
 use tracing::warn;
 
 use crate::chat_template::{ChatTemplate, RenderedPrompt, TemplateError};
 use crate::constraint::{ConstraintFactory, GrammarConstraint};
 use crate::encoding::VocabularyError;
-use crate::files::{FileSetFingerprint, ModelBytes};
+use crate::files::{FileSetFingerprint, ModelBytes, model_files};
 use crate::gguf::{GgufHeader, HeaderError};
 use crate::layout;
 use crate::metadata::{GgufMetadata, MetadataError};
@@ -38,7 +43,7 @@ pub enum ModelSource {
         name: &'static str,
         /// The bytes of a GGUF file.
         bytes: &'static [u8],
-        /// Precomputed BLAKE3 digest of `bytes`, in hex. Hashing at run time would page the whole model into memory.
+        /// Precomputed SHA-256 of `bytes`, in hex. Hashing at run time would page the whole model into memory.
         digest: Option<&'static str>,
     },
 }
@@ -59,7 +64,7 @@ impl ModelSource {
 pub struct CachedDigest {
     /// Fingerprint of the files when they were hashed; `None` for an embedded model.
     pub stamp: Option<FileSetFingerprint>,
-    /// `blake3:` followed by the hex digest of all the model's bytes.
+    /// Digest by which envelopes name the model; see [`model_digest`].
     pub digest: String,
 }
 
@@ -270,7 +275,7 @@ impl EdgeModel {
     }
 }
 
-/// Computes the BLAKE3 digest of a model's concatenated files, or reuses the cached digest `cached` if the files are
+/// Computes the [`model_digest`] of a model's files, or reuses the cached digest `cached` if the files are
 /// unchanged.
 ///
 /// # Errors
@@ -279,23 +284,44 @@ pub fn compute_model_digest(
     source: &ModelSource,
     cached: Option<&CachedDigest>,
 ) -> Result<CachedDigest, LoadErrorKind> {
-    let (hash, stamp) = match source {
-        ModelSource::Embedded { digest: Some(digest), .. } => {
-            return Ok(CachedDigest { stamp: None, digest: format!("blake3:{digest}") });
+    let (hashes, stamp) = match source {
+        ModelSource::Embedded { bytes, digest, .. } => {
+            (vec![digest.map_or_else(|| sha256_hex(bytes), str::to_owned)], None)
         }
-        ModelSource::Embedded { bytes, .. } => (blake3::hash(bytes), None),
         ModelSource::Path(path) => {
             let stamp = Some(FileSetFingerprint::for_model(path)?);
             if let Some(known) = cached.filter(|known| known.stamp == stamp) {
                 return Ok(known.clone());
             }
-            (
-                blake3::Hasher::new().update_reader(ModelBytes::open(path)?.reader())?.finalize(),
-                stamp,
-            )
+            (model_files(path).iter().map(|it| hash_file(it)).collect::<io::Result<_>>()?, stamp)
         }
     };
-    Ok(CachedDigest { stamp, digest: format!("blake3:{}", hash.to_hex()) })
+    Ok(CachedDigest { stamp, digest: model_digest(&hashes) })
+}
+
+fn hash_file(path: &Path) -> io::Result<String> {
+    let (mut file, mut hasher) =
+        (BufReader::with_capacity(1 << 20, File::open(path)?), Sha256::new());
+    while let chunk @ [_, ..] = file.fill_buf()? {
+        hasher.update(chunk);
+        let length = chunk.len();
+        file.consume(length);
+    }
+    Ok(to_hex(&hasher.finalize()))
+}
+
+/// Computes the digest by which envelopes of earlier versions name a model: `blake3:` and the hash of all its bytes.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn compute_blake3_digest(source: &ModelSource) -> Result<String, LoadErrorKind> {
+    let hash = match source {
+        ModelSource::Embedded { bytes, .. } => blake3::hash(bytes),
+        ModelSource::Path(path) => {
+            blake3::Hasher::new().update_reader(ModelBytes::open(path)?.reader())?.finalize()
+        }
+    };
+    Ok(format!("blake3:{hash}"))
 }
 
 /// Hyperparameters, vocabulary and chat template from a header that the built-in engine can run.

@@ -17,7 +17,7 @@ use std::thread;
 
 use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
-use bizra_domain::inference::fit::ClaimedModelOutput;
+use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use bizra_os::program::find_sibling_binary;
@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
-use crate::check::score_answer;
+use crate::check::check_answer;
 use crate::convert::convert_to_gguf;
 use crate::demo::DEMO;
 use crate::embedding::{Encoder, ModelEmbedder};
@@ -383,8 +383,7 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
     if asked == b"\n" {
         return Ok(());
     }
-    let asked: EngineRequest<InferenceRequest, ClaimedModelOutput> =
-        serde_json::from_slice(&asked)?;
+    let asked: EngineRequest<InferenceRequest, ClaimedAnswer> = serde_json::from_slice(&asked)?;
     let EngineRequest { request, limits, answer, now_ms } = asked;
     let now = Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?;
     let is_left = AtomicBool::new(false);
@@ -409,7 +408,7 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
         if let Some(answer) = answer {
             return finish_response(
                 connection,
-                &catch_panic(|| score_answer(model, &request, &answer, limits, &should_stop)),
+                &catch_panic(|| check_answer(model, &request, &answer, limits, &should_stop)),
             );
         }
         let mut show = |text: &str| {
@@ -443,6 +442,8 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
                 logprobs: generated.logprobs,
                 stop_sequence: generated.stop_sequence,
                 vectors: Vec::new(),
+                token_texts: generated.token_texts,
+                model: None,
             })
         });
         finish_response(connection, &ended)

@@ -118,20 +118,20 @@ fn has_batched_kernel(weight: &QTensor) -> candle_core::Result<bool> {
     Ok(match weight.dtype() {
         GgmlDType::F32 | GgmlDType::F16 | GgmlDType::BF16 => true,
         GgmlDType::Q4K | GgmlDType::Q6K => fits,
-        GgmlDType::Q8_0 => fits && has_dot_products(),
+        GgmlDType::Q8_0 => fits && has_simd_dot_product(),
         _ => false,
     })
 }
 
 #[cfg(target_arch = "x86_64")]
-fn has_dot_products() -> bool {
+fn has_simd_dot_product() -> bool {
     is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni")
 }
 
 /// Whether the CPU has SIMD dot product instructions. Assumed true outside x86-64, where candle's kernels have not been
 /// benchmarked.
 #[cfg(not(target_arch = "x86_64"))]
-fn has_dot_products() -> bool {
+fn has_simd_dot_product() -> bool {
     true
 }
 

@@ -1,28 +1,53 @@
-//! Samples the next token from a model's logits.
+//! Samples the next token from a model's logits, exactly as llama.cpp's server does: the same logits and seed give the
+//! same token, so that one check serves both engines.
 //!
-//! The sampler chain follows llama.cpp's order: logit bias, penalties, `top_k`, `top_p`, `min_p`, temperature.
+//! The chain is logit bias, penalties, `top_k`, `top_p`, `min_p`, temperature, and one draw from MT19937.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
-use bizra_domain::inference::fit::TokenPlausibilityStats;
 use bizra_domain::inference::{
-    MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT,
+    MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT, seed_as_u32,
 };
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand_mt::Mt;
 
 /// Window of the repetition penalties, in tokens, including the prompt: the default `repeat_last_n` of llama.cpp and
 /// Ollama.
 pub const REPEAT_LAST_N: usize = 64;
 
+/// A token that may be sampled, with its logit.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Candidate {
+    /// Token id.
+    pub token: u32,
+    /// Logit after the bias and the penalties. Only differences between candidates matter.
+    pub logit: f32,
+}
+
+/// The random numbers in [0, 1) that llama.cpp draws for a seed.
+#[derive(Clone, Debug)]
+pub(crate) struct UniformDraws(Mt);
+
+impl UniformDraws {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(Mt::new(seed_as_u32(seed)))
+    }
+
+    /// Draws as C++'s `std::generate_canonical<double>` does: two words, the low one first.
+    pub(crate) fn draw(&mut self) -> f64 {
+        const WORD: f64 = (1_u64 << 32) as f64;
+        let (low, high) = (f64::from(self.0.next_u32()), f64::from(self.0.next_u32()));
+        (low + high * WORD) / (WORD * WORD)
+    }
+}
+
 /// Token sampler. Deterministic for a given seed and sequence of logits.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Sampler {
     sampling: Sampling,
     recent: VecDeque<u32>,
-    random: StdRng,
+    draws: UniformDraws,
 }
 
 impl Sampler {
@@ -32,12 +57,11 @@ impl Sampler {
         Self {
             sampling: sampling.clone(),
             recent: VecDeque::with_capacity(REPEAT_LAST_N),
-            random: StdRng::seed_from_u64(sampling.seed.unwrap_or(seed)),
+            draws: UniformDraws::new(sampling.seed.unwrap_or(seed)),
         }
     }
 
-    /// Adds `tokens` to the history that repetition penalties consider. [`sample`](Self::sample) adds sampled tokens
-    /// itself.
+    /// Adds `tokens`, of the prompt or the answer, to the history that repetition penalties consider.
     pub fn accept(&mut self, tokens: &[u32]) {
         let last = tokens.len().saturating_sub(REPEAT_LAST_N);
         for &token in &tokens[last..] {
@@ -48,14 +72,45 @@ impl Sampler {
         }
     }
 
-    /// Samples the next token from `logits` (`[vocab_size]`). Returns `None` if a logit is NaN or the maximum is not
-    /// finite, which indicates a broken model.
+    /// Samples a token from `logits` (`[vocab_size]`), which uses up one random number. Returns `None` if a logit is
+    /// NaN or the maximum is not finite, which indicates a broken model.
     ///
     /// Temperature 0 is greedy decoding, with ties going to the lowest id.
     pub fn sample(&mut self, logits: &[f32]) -> Option<u32> {
-        let token = self.select_token(&self.apply_penalties(logits))?;
-        self.accept(&[token]);
-        Some(token)
+        let temperature = self.sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
+        let top_k = self.sampling.top_k.unwrap_or(TOP_K_DEFAULT) as usize;
+        let mut candidates = match top_k {
+            _ if temperature <= 0.0 => self.top_candidates(logits, 1)?,
+            0 => self.top_candidates(logits, logits.len())?,
+            _ => self.top_candidates(logits, top_k)?,
+        };
+        truncate_candidates(&mut candidates, &self.sampling);
+        let sums = cumulative_weights(&candidates, temperature);
+        let target = self.draws.draw() * sums.last()?;
+        candidates.get(sums.partition_point(|sum| *sum < target)).map(|it| it.token)
+    }
+
+    /// Returns the `count` likeliest tokens after the bias and the penalties, the likeliest first. `None` as for
+    /// [`sample`](Self::sample).
+    pub(crate) fn top_candidates(&self, logits: &[f32], count: usize) -> Option<Vec<Candidate>> {
+        let mut best: Vec<Candidate> = Vec::new();
+        let mut least = f32::NEG_INFINITY;
+        for (token, &logit) in (0..).zip(self.apply_penalties(logits).iter()) {
+            if logit.is_nan() {
+                return None;
+            }
+            if logit > least {
+                best.push(Candidate { token, logit });
+                // Raising the bar now and then rejects most of the vocabulary with one comparison.
+                if best.len() == count.saturating_mul(2) {
+                    least = best.select_nth_unstable_by(count - 1, by_logit_descending).1.logit;
+                    best.truncate(count);
+                }
+            }
+        }
+        best.sort_unstable_by(by_logit_descending);
+        best.truncate(count);
+        best.first().is_some_and(|top| top.logit.is_finite()).then_some(best)
     }
 
     /// Applies the logit bias and penalties, in `f32` and with llama.cpp's formula.
@@ -87,141 +142,48 @@ impl Sampler {
         }
         Cow::Owned(logits)
     }
+}
 
-    /// Scores how plausibly `token` was sampled from `logits`, to verify an answer, and adds it to the repetition
-    /// penalty history. Returns `None` in the cases in which [`sample`](Self::sample) can select no token.
-    pub fn score_token_plausibility(
-        &mut self,
-        logits: &[f32],
-        token: u32,
-    ) -> Option<TokenPlausibilityStats> {
-        let logits = self.apply_penalties(logits).into_owned();
-        self.accept(&[token]);
-        let (_, top) = argmax(&logits)?;
-        let logit = *logits.get(token as usize)?;
-        let below_top = f64::from(top - logit);
-        let temperature = self.temperature();
-        if temperature <= 0.0 {
-            return Some(TokenPlausibilityStats {
-                gap: below_top,
-                ..TokenPlausibilityStats::default()
-            });
-        }
-        let (weights, sum) = self.candidate_weights(&logits, top, temperature);
-        let least = weights.iter().map(|(token, _)| logits[*token as usize]).fold(top, f32::min);
-        // Also computed for a token outside the candidates, since rounding decides where they are cut off.
-        let surprise = below_top / temperature + sum.ln();
-        let (mut expected, mut square) = (0.0, 0.0);
-        for weight in weights.iter().map(|(_, weight)| *weight).filter(|weight| *weight > 0.0) {
-            let surprise = (sum / weight).ln();
-            expected += weight / sum * surprise;
-            square += weight / sum * surprise * surprise;
-        }
-        Some(TokenPlausibilityStats {
-            gap: f64::from(least - logit).max(0.0),
-            surprise,
-            expected,
-            variance: (square - expected * expected).max(0.0),
-        })
+/// Orders by descending logit, then ascending token id.
+pub(crate) fn by_logit_descending(a: &Candidate, b: &Candidate) -> Ordering {
+    b.logit.total_cmp(&a.logit).then(a.token.cmp(&b.token))
+}
+
+/// Applies `top_k`, `top_p` (Holtzman et al., 2020) and `min_p` to `candidates`, which are sorted by descending logit,
+/// and leaves them in the order in which a random number selects among them. At temperature 0 only the first remains.
+pub(crate) fn truncate_candidates(candidates: &mut Vec<Candidate>, sampling: &Sampling) {
+    let Some(top) = candidates.first().map(|it| it.logit) else { return };
+    let top_k = sampling.top_k.unwrap_or(TOP_K_DEFAULT) as usize;
+    let top_p = sampling.top_p.unwrap_or(TOP_P_DEFAULT) as f32;
+    if sampling.temperature == Some(0.0) {
+        return candidates.truncate(1);
     }
-
-    fn temperature(&self) -> f64 {
-        self.sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT)
+    if top_k > 0 {
+        candidates.truncate(top_k);
     }
-
-    fn select_token(&mut self, logits: &[f32]) -> Option<u32> {
-        let (best, top) = argmax(logits)?;
-        let temperature = self.temperature();
-        if temperature <= 0.0 {
-            return Some(best);
-        }
-        let (weights, sum) = self.candidate_weights(logits, top, temperature);
-        let mut left = self.random.random::<f64>() * sum;
-        for &(token, weight) in &weights {
-            left -= weight;
-            if left < 0.0 {
-                return Some(token);
-            }
-        }
-        // Rounding can leave a remainder; the best is always among them.
-        Some(best)
+    if top_p < 1.0 {
+        let sums = cumulative_weights(candidates, 1.0);
+        let mass = f64::from(top_p) * sums.last().unwrap_or(&0.0);
+        candidates.truncate(sums.partition_point(|sum| *sum < mass) + 1);
     }
-
-    /// Returns the candidate tokens with their unnormalized probabilities (1 for the top token), and the sum of these.
-    /// As in llama.cpp, temperature does not affect the candidate set, so answers from either engine can be verified
-    /// the same way.
-    fn candidate_weights(
-        &self,
-        logits: &[f32],
-        max_logit: f32,
-        temperature: f64,
-    ) -> (Vec<(u32, f64)>, f64) {
-        let Sampling { top_p, top_k, min_p, .. } = self.sampling;
-        // Relative to the highest, so that no exponential overflows.
-        let weight = |logit: f32| f64::from(logit - max_logit).exp();
-        let mut weights: Vec<(u32, f64)> =
-            (0..).zip(logits).map(|(token, &logit)| (token, weight(logit))).collect();
-        let top_k = top_k.unwrap_or(TOP_K_DEFAULT) as usize;
-        if (1..weights.len()).contains(&top_k) {
-            weights.select_nth_unstable_by(top_k - 1, by_weight_descending);
-            weights.truncate(top_k);
-            // The order determines which token a random number selects, so make it deterministic.
-            weights.sort_unstable_by(by_weight_descending);
-        }
-        let sum: f64 = weights.iter().map(|(_, weight)| weight).sum();
-        let top_p = top_p.unwrap_or(TOP_P_DEFAULT);
-        if top_p < 1.0 {
-            // Tokens below this threshold together weigh less than the excluded mass, so they are outside the nucleus.
-            // Dropping them leaves few to sort.
-            let least = (1.0 - top_p) * sum / weights.len() as f64;
-            weights.retain(|(_, weight)| *weight >= least);
-            apply_top_p(&mut weights, top_p * sum);
-        }
-        let min_p = min_p.unwrap_or(MIN_P_DEFAULT);
-        if min_p > 0.0 {
-            let least = f64::from(max_logit) + min_p.ln();
-            weights.retain(|(token, _)| f64::from(logits[*token as usize]) >= least);
-        }
-        // A temperature close to zero gives the best 1 and the others 0.
-        weights.iter_mut().for_each(|(_, weight)| *weight = weight.powf(temperature.recip()));
-        let sum = weights.iter().map(|(_, weight)| weight).sum();
-        (weights, sum)
+    let least = top + (sampling.min_p.unwrap_or(MIN_P_DEFAULT) as f32).ln();
+    candidates.truncate(candidates.partition_point(|it| it.logit >= least));
+    if top_k == 0 && top_p >= 1.0 {
+        // llama.cpp sorts only for these two samplers.
+        candidates.sort_unstable_by_key(|it| it.token);
     }
 }
 
-/// Orders by descending weight, then ascending token id.
-fn by_weight_descending((a_token, a): &(u32, f64), (b_token, b): &(u32, f64)) -> Ordering {
-    b.total_cmp(a).then_with(|| a_token.cmp(b_token))
-}
-
-/// Returns the argmax (lowest id on ties) and its logit; `None` if any logit is NaN or the maximum is not finite.
-fn argmax(logits: &[f32]) -> Option<(u32, f32)> {
-    let mut best: Option<(u32, f32)> = None;
-    for (token, &logit) in (0..).zip(logits) {
-        if logit.is_nan() {
-            return None;
-        }
-        if best.is_none_or(|(_, top)| logit > top) {
-            best = Some((token, logit));
-        }
-    }
-    best.filter(|(_, top)| top.is_finite())
-}
-
-/// Keeps the smallest set of top tokens whose weights reach `mass` (nucleus sampling, Holtzman et al., 2020), sorted by
-/// descending weight, then ascending id.
-fn apply_top_p(weights: &mut Vec<(u32, f64)>, mass: f64) {
-    weights.sort_unstable_by(by_weight_descending);
+/// Returns the running sums of the candidates' unnormalized probabilities at `temperature`. The likeliest weighs 1.
+pub(crate) fn cumulative_weights(candidates: &[Candidate], temperature: f64) -> Vec<f64> {
+    let top = candidates.iter().map(|it| it.logit).fold(f32::NEG_INFINITY, f32::max);
+    let temperature = (temperature as f32).max(f32::MIN_POSITIVE);
     let mut sum = 0.0;
-    let mut kept = 0;
-    for (_, weight) in weights.iter() {
-        sum += weight;
-        kept += 1;
-        if sum >= mass {
-            break;
-        }
-    }
-    weights.truncate(kept);
+    let add = |it: &Candidate| {
+        sum += f64::from(((it.logit - top) / temperature).exp());
+        sum
+    };
+    candidates.iter().map(add).collect()
 }
 
 #[cfg(test)]
@@ -246,6 +208,13 @@ mod tests {
             counts[sampler.sample(logits).unwrap() as usize] += 1;
         }
         counts
+    }
+
+    /// The values of libstdc++ 12 for `std::mt19937(42)` and `std::uniform_real_distribution<double>`.
+    #[test]
+    fn random_numbers_are_those_of_llama_cpp() {
+        let mut draws = UniformDraws::new(42);
+        assert_eq!([draws.draw(), draws.draw()], [0.796542984287846, 0.18343478789336848]);
     }
 
     #[test]
@@ -332,7 +301,6 @@ mod tests {
         assert_eq!(counts_with(Sampling { top_p: Some(0.0), ..warm() })[1], 4000);
         let all = counts_with(warm());
         for nothing in [
-            Sampling { top_k: Some(0), ..warm() },
             Sampling { top_k: Some(u32::MAX), ..warm() },
             Sampling { min_p: Some(0.0), ..warm() },
             Sampling { repeat_penalty: Some(1.0), frequency_penalty: Some(0.0), ..warm() },
@@ -367,6 +335,7 @@ mod tests {
         assert_eq!(*sampler.apply_penalties(&[4.0, 3.0, 1.5]), [1.25, 0.5, 1.5]);
         assert_eq!(*sampler.apply_penalties(&[-4.0, 0.0, 1.5]), [-8.75, -1.0, 1.5]);
         assert_eq!(sampler.sample(&[4.0, 3.0, 1.5]), Some(2), "at temperature 0 as well");
+        sampler.accept(&[2]);
         assert_eq!(
             *sampler.apply_penalties(&[4.0, 3.0, 1.5]),
             [1.25, 0.5, 0.0],

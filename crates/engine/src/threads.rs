@@ -53,7 +53,7 @@ pub fn configure_thread_count(configured: usize) -> io::Result<()> {
     let is_set = THREAD_ENV_VARS.iter().any(|variable| std::env::var_os(variable).is_some());
     let available = std::thread::available_parallelism().map_or(1, usize::from);
     match thread_count_override(configured, is_set, thread_count(), available) {
-        Some(threads) => start_again(threads),
+        Some(threads) => reexec_with_thread_count(threads),
         None => Ok(()),
     }
 }
@@ -73,7 +73,7 @@ fn thread_count_override(
 
 /// Re-executes this binary with the same arguments and with candle's thread count set to `threads`.
 #[cfg(unix)]
-fn start_again(threads: usize) -> io::Result<()> {
+fn reexec_with_thread_count(threads: usize) -> io::Result<()> {
     use std::os::unix::process::CommandExt;
 
     let mut program = std::process::Command::new(std::env::current_exe()?);
@@ -84,7 +84,7 @@ fn start_again(threads: usize) -> io::Result<()> {
 
 /// Does nothing: without Unix `exec` the process cannot restart with a new thread count, so candle's default applies.
 #[cfg(not(unix))]
-fn start_again(_threads: usize) -> io::Result<()> {
+fn reexec_with_thread_count(_threads: usize) -> io::Result<()> {
     Ok(())
 }
 

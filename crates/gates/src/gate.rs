@@ -1,8 +1,8 @@
 //! Gates: side-effect-free checks (guardrails) on content, grouped into one fixed profile per kind of content.
 //!
 //! A run evaluates the profile's gates in order and stops at the first strict gate that fails. Scores are measured from
-//! the content; a claimed score can only lower a measured one. The result is a [`GateCheckReceipt`], which is embedded in the
-//! content's envelope.
+//! the content; a claimed score can only lower a measured one. The result is a [`GateCheckReceipt`], which the
+//! content's envelope summarizes.
 
 pub mod meaning;
 mod measure;
@@ -20,7 +20,7 @@ use serde::{Serialize, Serializer};
 use crate::constitution::document::Enforcement;
 use crate::fate::approval::VerifiedHumanApproval;
 use crate::fate::{self, ActionCost, AutonomyLevel, FateCertificate};
-pub use crate::gate::receipt::GateCheckReceipt;
+pub use crate::gate::receipt::{GateCheckReceipt, GateSummary};
 pub use crate::gate::run::{run, run_gates_timed};
 use crate::harm::{self, HarmReport};
 use crate::ihsan::contract::OutputConstraint;
@@ -94,7 +94,7 @@ pub struct ContentMetadata {
     pub action: Option<ActionForPolicyCheck>,
     /// Secrets that already occur in the conversation, and so do not block a completion. A secret of several words is
     /// represented by its longest word.
-    pub known_secrets: Vec<String>,
+    pub secrets_already_in_conversation: Vec<String>,
     /// Whether the content is a model's reasoning text. Reasoning is rejected only if malformed; other gates merely
     /// warn.
     pub is_reasoning: bool,

@@ -230,7 +230,7 @@ pub fn preload_rules() {
 }
 
 /// Byte ranges of all matches of the built-in secret rules, including the generic ones.
-pub(crate) fn likely_secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
+pub(crate) fn find_likely_secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
     rules::BUILT_IN.find_secrets(text.as_bytes(), true).into_iter().map(|it| it.range)
 }
 

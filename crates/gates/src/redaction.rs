@@ -102,7 +102,7 @@ impl Redactor {
             .flat_map(|it| it.find_secrets(text.as_bytes(), true))
             .map(|it| (it.range, CUSTOM));
         let mut all: Vec<(Range<usize>, &str)> = spans
-            .chain(harm::likely_secrets(text).map(|it| (it, SECRET)))
+            .chain(harm::find_likely_secrets(text).map(|it| (it, SECRET)))
             .flat_map(|(range, kind)| {
                 split_pem_lines(text.as_bytes(), range).into_iter().map(move |it| (it, kind))
             })

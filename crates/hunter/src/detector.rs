@@ -84,10 +84,12 @@ impl CusumAnomalyDetector {
         self.ticks = self.ticks.saturating_add(1);
         let step = match rule {
             DetectorRule::Rise { factor, floor } => {
-                self.rise_or_fall_score_delta(value, 9, |usual| value / (factor * usual).max(floor))
+                self.level_shift_alarm_increment(value, 9, |usual| {
+                    value / (factor * usual).max(floor)
+                })
             }
             DetectorRule::Fall(factor) => {
-                self.rise_or_fall_score_delta(value, 1, |usual| usual / factor / value)
+                self.level_shift_alarm_increment(value, 1, |usual| usual / factor / value)
             }
             DetectorRule::FailureRatio(least) => {
                 self.failure_ratio_score_delta(least, value, total)
@@ -116,7 +118,7 @@ impl CusumAnomalyDetector {
     ///
     /// `excess` is 1 at the threshold. An alarm takes six ticks just above it and three far above it, because one short
     /// stall of the machine can span two ticks.
-    fn rise_or_fall_score_delta(
+    fn level_shift_alarm_increment(
         &mut self,
         value: f64,
         baseline_decile: usize,

@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bizra_domain::gossip::PeerTrouble;
+use bizra_domain::gossip::PeerUnavailableReason;
 use bytes::Bytes;
 use driver::{Behaviour, SwarmCommand, SwarmDriver};
 use futures_util::{SinkExt, StreamExt};
@@ -111,7 +111,7 @@ pub enum P2pError {
     },
     /// The peer is unreachable: failure category, and details per address.
     #[error("{1}")]
-    Unreachable(PeerTrouble, String),
+    Unreachable(PeerUnavailableReason, String),
     /// The peer or the network closed the stream.
     #[error("the connection was closed by the peer or the network")]
     Closed,
@@ -125,10 +125,10 @@ pub enum P2pError {
 
 impl P2pError {
     /// Returns the failure category, for operator diagnostics.
-    pub fn failure_kind(&self) -> PeerTrouble {
+    pub fn failure_kind(&self) -> PeerUnavailableReason {
         match self {
             Self::Unreachable(trouble, _) => *trouble,
-            _ => PeerTrouble::Other,
+            _ => PeerUnavailableReason::Other,
         }
     }
 }
@@ -344,7 +344,7 @@ impl P2pNetwork {
         addresses: &[String],
         protocol: &'static str,
     ) -> Result<FrameStream, P2pError> {
-        let unreachable = |reason| P2pError::Unreachable(PeerTrouble::Other, reason);
+        let unreachable = |reason| P2pError::Unreachable(PeerUnavailableReason::Other, reason);
         let peer: PeerId =
             peer_id.parse().map_err(|_| unreachable(format!("invalid peer id: {peer_id}")))?;
         if self.blocked.load().contains(&peer) {
@@ -370,7 +370,7 @@ impl P2pNetwork {
             }
             let reason = "no response; a firewall may be dropping the connection";
             let reason = format!("{}: {reason}", addresses.join(", "));
-            Err(P2pError::Unreachable(PeerTrouble::NoAnswer, reason))
+            Err(P2pError::Unreachable(PeerUnavailableReason::NoAnswer, reason))
         })
     }
 
@@ -512,15 +512,15 @@ fn map_dial_error(error: &DialError) -> P2pError {
                 "{}: a different node is listening at this address",
                 format_address(address)
             );
-            return unreachable(PeerTrouble::OtherNode, reason);
+            return unreachable(PeerUnavailableReason::OtherNode, reason);
         }
         DialError::NoAddresses => {
             return unreachable(
-                PeerTrouble::Other,
+                PeerUnavailableReason::Other,
                 "the peer has advertised no address".to_owned(),
             );
         }
-        other => return unreachable(PeerTrouble::Other, other.to_string()),
+        other => return unreachable(PeerUnavailableReason::Other, other.to_string()),
     };
     let mut troubles = Vec::new();
     let cause = |(address, error): &(Multiaddr, TransportError<io::Error>)| {
@@ -533,23 +533,26 @@ fn map_dial_error(error: &DialError) -> P2pError {
     };
     // QUIC failures are always timeouts; only TCP reports a cause.
     let reasons: Vec<String> = failures.iter().filter(|(it, _)| !is_quic(it)).map(cause).collect();
-    unreachable(troubles.into_iter().min().unwrap_or(PeerTrouble::Other), reasons.join("; "))
+    unreachable(
+        troubles.into_iter().min().unwrap_or(PeerUnavailableReason::Other),
+        reasons.join("; "),
+    )
 }
 
 /// Classifies an OS error. libp2p does not always expose it as a source, so the errno is parsed from the message.
-fn classify_connection_error(error: &(dyn Error + 'static)) -> PeerTrouble {
+fn classify_connection_error(error: &(dyn Error + 'static)) -> PeerUnavailableReason {
     let text = error.to_string();
     let number = text.split_once("(os error ").and_then(|(_, rest)| rest.split_once(')'));
     let system =
         number.and_then(|(number, _)| number.parse().ok()).map(io::Error::from_raw_os_error);
     let kind = system.as_ref().or_else(|| error.downcast_ref()).map(io::Error::kind);
     match kind {
-        Some(io::ErrorKind::ConnectionRefused) => PeerTrouble::NothingListens,
-        Some(io::ErrorKind::TimedOut) => PeerTrouble::NoAnswer,
+        Some(io::ErrorKind::ConnectionRefused) => PeerUnavailableReason::NothingListens,
+        Some(io::ErrorKind::TimedOut) => PeerUnavailableReason::NoAnswer,
         Some(io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable) => {
-            PeerTrouble::NoRoute
+            PeerUnavailableReason::NoRoute
         }
-        _ => error.source().map_or(PeerTrouble::Other, classify_connection_error),
+        _ => error.source().map_or(PeerUnavailableReason::Other, classify_connection_error),
     }
 }
 
@@ -678,7 +681,7 @@ mod tests {
         });
         let (peer_id, old) = (asked.peer_id(), ["/ip4/127.0.1.3/tcp/1".to_owned()]);
         let lost = asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap_err();
-        assert_eq!(lost.failure_kind(), PeerTrouble::NothingListens, "{lost}");
+        assert_eq!(lost.failure_kind(), PeerUnavailableReason::NothingListens, "{lost}");
         asking.neighbours.add(asked.peer_id, asked.addresses().await[0].parse().unwrap());
         assert_eq!(asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap().0, 2);
         assert_eq!(

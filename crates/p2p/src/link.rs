@@ -7,7 +7,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use bizra_domain::gossip::roster::MEMBERS_MAX;
 use bizra_domain::gossip::wire::SharedModel;
 use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::fit::ClaimedModelOutput;
+use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_proof::identity::PublicKey;
 use tokio::sync::mpsc;
 
@@ -56,7 +56,7 @@ pub struct UnverifiedPeerAnswer {
     /// Inference request that the peer answered.
     pub request: InferenceRequest,
     /// Generated answer, as reported by the peer and not yet verified.
-    pub answer: ClaimedModelOutput,
+    pub answer: ClaimedAnswer,
     /// Name under which the peer serves the model.
     pub model: String,
     /// Digest of the model that the peer claims to have used.
@@ -68,7 +68,7 @@ pub struct UnverifiedPeerAnswer {
 /// Entry in the router's fixed-size table of peers that serve inference. A peer keeps its slot while it is known, so
 /// that its routing statistics stay with it.
 #[derive(Clone, Debug)]
-pub struct PeerSlot {
+pub struct PeerRoutingEntry {
     name: Arc<str>,
     link: Arc<ArcSwapOption<AvailablePeer>>,
     away: Arc<ArcSwap<Vec<String>>>,
@@ -81,7 +81,7 @@ struct PeerAnswerReportSenders {
     proven: mpsc::Sender<UnverifiedPeerAnswer>,
 }
 
-impl PeerSlot {
+impl PeerRoutingEntry {
     /// Creates the router's table of empty peer slots: one for each possible other federation member.
     pub fn create_empty_slots() -> Vec<Self> {
         let (away, subscriber) = (Arc::default(), Arc::default());

@@ -17,6 +17,7 @@ use crate::json::{JsonError, JsonText, to_canonical_bytes};
 use crate::tlog::Hash;
 
 pub mod log;
+mod response;
 pub mod verify;
 
 pub use log::{
@@ -25,7 +26,7 @@ pub use log::{
 };
 pub use verify::{
     VerificationStepResult, VerifiedEnvelope, VerifyOptions, VerifyReport, verify,
-    verify_and_parse, verify_many,
+    verify_and_parse, verify_document, verify_many,
 };
 
 /// Envelope format version that this crate writes and accepts.

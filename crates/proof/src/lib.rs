@@ -27,14 +27,17 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
+pub mod answer;
 pub mod attestation;
 pub mod audit;
+pub mod bundle;
 pub mod bytes;
 pub mod digest;
 pub mod envelope;
 pub mod id;
 pub mod identity;
 pub mod json;
+pub mod question;
 pub mod reject;
 pub mod replay;
 pub mod rotation;

@@ -47,13 +47,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use bizra_domain::ledger::UsageChargeWithOwner;
+use bizra_domain::ledger::AnswerAttribution;
 use bizra_os::clock;
 use bizra_os::machine::free_bytes;
 use bizra_proof::envelope::log::ErasureSelection;
 use bizra_proof::envelope::{
     EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, ImplausibleSystemClock, LogRetention,
 };
+use bizra_proof::question::Salt;
 use bizra_proof::replay::Nonce;
 use bizra_proof::tlog::Hash;
 use redb::backends::FileBackend;
@@ -201,7 +202,7 @@ struct StoreIoBackend {
     /// Opens the database, at startup and after an error. `true` runs a full integrity check.
     open: Box<dyn Fn(bool) -> Result<Database, String> + Send>,
     read_wal: Box<dyn Fn() -> io::Result<Vec<u8>> + Send>,
-    write_wal: Box<WriteWal>,
+    write_wal: Box<WalWriteFn>,
     /// Attempts a test write, to detect whether the disk accepts writes.
     probe: Box<dyn Fn() -> io::Result<()> + Send>,
     /// Free disk space in bytes; `None` if unknown, which does not block writes.
@@ -218,7 +219,7 @@ struct StoreIoBackend {
 }
 
 /// Function that writes bytes at an offset of the write-ahead log, and syncs them.
-type WriteWal = dyn Fn(u64, &[u8]) -> io::Result<()> + Send;
+type WalWriteFn = dyn Fn(u64, &[u8]) -> io::Result<()> + Send;
 
 /// File state used to detect external modification or replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -334,7 +335,7 @@ struct SharedStoreState {
     /// Time at which another node was seen signing with this node's key.
     duplicate_node_ms: OnceLock<i64>,
     /// Currently detected problem with the system clock: an implausible reading.
-    clock_fault: ArcSwapOption<ImplausibleSystemClock>,
+    implausible_clock_reading: ArcSwapOption<ImplausibleSystemClock>,
     /// Description of committed data that was found missing at startup; see [`Store::data_loss_message`].
     loss: ArcSwapOption<String>,
     /// Whether only the metadata and hashes of new envelopes are stored, without their text.
@@ -377,6 +378,8 @@ pub struct Store {
     writer: Arc<WriterSlot>,
     /// Number of operations queued or being written.
     waiting: Arc<AtomicU64>,
+    /// Locks for appending to conversations, which share them by hash.
+    conversation_locks: [tokio::sync::Mutex<()>; 32],
 }
 
 impl fmt::Debug for Store {
@@ -449,8 +452,13 @@ impl Store {
         let (queue, jobs) = sync_channel(WAITING_MAX);
         let writer =
             Arc::new(Mutex::new(Some((StoreWriter::new(Arc::clone(&shared), backend), jobs))));
-        let store =
-            Self { shared, queue: Mutex::new(Some(queue)), writer, waiting: Arc::default() };
+        let store = Self {
+            shared,
+            queue: Mutex::new(Some(queue)),
+            writer,
+            waiting: Arc::default(),
+            conversation_locks: Default::default(),
+        };
         store.spawn_writer().map_err(|error| error.to_string())?;
         Ok(store)
     }
@@ -516,9 +524,12 @@ impl Store {
         summary: EnvelopeSummary,
         entry: Hash,
         json: Vec<u8>,
-        attribution: Option<UsageChargeWithOwner>,
+        attribution: Option<AnswerAttribution>,
     ) -> Result<AppendOutcome, StoreError> {
-        let json = if self.stores_envelope_bodies() { json } else { Vec::new() };
+        let (json, attribution) = match self.stores_envelope_bodies() {
+            true => (json, attribution),
+            false => (Vec::new(), attribution.map(|it| AnswerAttribution { salt: None, ..it })),
+        };
         match self
             .submit(WriteOp::Append {
                 head: summary,
@@ -592,6 +603,48 @@ impl Store {
             return Ok(record.owner().map(str::to_owned));
         }
         self.read(|read| log::find_owner_account(read, id))
+    }
+
+    /// Looks up the salt of a logged answer; `None` once its envelope is removed. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn envelope_salt(&self, id: EnvelopeId) -> Result<Option<Salt>, StoreError> {
+        if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
+        {
+            return Ok(record.attribution.as_ref().and_then(|it| it.salt));
+        }
+        self.read(|read| log::find_salt(read, id))
+    }
+
+    /// Lists the latest `count` turns of a conversation with their numbers, newest first. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn conversation_turns(
+        &self,
+        conversation: &str,
+        count: usize,
+    ) -> Result<Vec<(u64, EnvelopeSummary)>, StoreError> {
+        let turn = |record: &wal::WalRecord| {
+            let (id, turn) = record.attribution.as_ref()?.turn.as_ref()?;
+            (id == conversation).then_some((*turn, record.head))
+        };
+        // The write-ahead log first: a record that moves to the tables meanwhile is then seen twice, and not missed.
+        let mut turns: Vec<_> =
+            self.shared.unapplied_wal_records().iter().filter_map(turn).collect();
+        turns.extend(self.read(|read| log::latest_turns(read, conversation, count))?);
+        turns.sort_by_key(|(turn, _)| std::cmp::Reverse(*turn));
+        turns.dedup();
+        turns.truncate(count);
+        Ok(turns)
+    }
+
+    /// Waits until no other caller is appending a turn to this conversation. The lock is here, and not in an actor,
+    /// because a durable write outlives the incarnation that began it.
+    pub async fn lock_conversation(&self, conversation: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        let hash = blake3::hash(conversation.as_bytes()).as_bytes()[0];
+        self.conversation_locks[usize::from(hash) % self.conversation_locks.len()].lock().await
     }
 
     /// Looks up the metadata of a logged envelope, without reading its payload. Blocks on disk I/O.
@@ -712,8 +765,8 @@ impl Store {
     }
 
     /// Returns the current problem with the system clock (an implausible reading), if any. At most a second stale.
-    pub fn clock_fault(&self) -> Option<ImplausibleSystemClock> {
-        self.shared.clock_fault.load().as_deref().copied()
+    pub fn implausible_clock_reading(&self) -> Option<ImplausibleSystemClock> {
+        self.shared.implausible_clock_reading.load().as_deref().copied()
     }
 
     /// Number of operations queued or being written.

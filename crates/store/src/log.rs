@@ -8,13 +8,14 @@
 use std::cell::RefCell;
 use std::io::{self, Read};
 
-use bizra_domain::ledger::account_from_owner_id;
+use bizra_domain::ledger::{AnswerAttribution, account_from_owner_id};
 use bizra_os::clock;
 use bizra_proof::envelope::log::ErasureSelection;
 use bizra_proof::envelope::{
     ENVELOPE_BYTES_MAX, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LogRetention,
     SealedEnvelope,
 };
+use bizra_proof::question::Salt;
 use bizra_proof::tlog::{Hash, UNKNOWN_ENTRY, envelope_entry_hash};
 use flate2::bufread::ZlibDecoder;
 use flate2::{Compress, Compression, Decompress, FlushCompress, Status};
@@ -41,6 +42,12 @@ const TIMES: TableDefinition<'_, (i64, &[u8; 16]), ()> = TableDefinition::new("e
 /// Table from an envelope's sequence number to the account that may read it.
 const OWNERS: TableDefinition<'_, u64, &str> = TableDefinition::new("envelope_owners");
 
+/// Table from an answer's sequence number to the salt of its `prompt_hash`. A row lives as long as its envelope.
+const SALTS: TableDefinition<'_, u64, &[u8; 16]> = TableDefinition::new("envelope_salts");
+/// Table from conversation id and turn number to envelope id. Like the heads, its rows are never removed.
+const TURNS: TableDefinition<'_, (&str, u64), &[u8; 16]> =
+    TableDefinition::new("conversation_turns");
+
 /// Table of the envelope log's counters: its size in bytes, and whether free pages may hold removed envelopes.
 const STATE: TableDefinition<'_, &str, u64> = TableDefinition::new("log_state");
 const BYTES: &str = "bytes";
@@ -62,6 +69,8 @@ pub(super) struct LogTables<'t> {
     times: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
     state: redb::Table<'t, &'static str, u64>,
     owners: redb::Table<'t, u64, &'static str>,
+    salts: redb::Table<'t, u64, &'static [u8; 16]>,
+    turns: redb::Table<'t, (&'static str, u64), &'static [u8; 16]>,
     tree: MerkleTreeTable<'t>,
 }
 
@@ -73,6 +82,8 @@ impl<'t> LogTables<'t> {
             times: write.open_table(TIMES)?,
             state: write.open_table(STATE)?,
             owners: write.open_table(OWNERS)?,
+            salts: write.open_table(SALTS)?,
+            turns: write.open_table(TURNS)?,
             tree: MerkleTreeTable::open(write)?,
         })
     }
@@ -84,7 +95,7 @@ impl<'t> LogTables<'t> {
         head: &EnvelopeSummary,
         entry: &Hash,
         json: &[u8],
-        owner: Option<&str>,
+        attribution: Option<&AnswerAttribution>,
         logged_ms: i64,
     ) -> Result<AppendOutcome, redb::Error> {
         let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
@@ -93,23 +104,36 @@ impl<'t> LogTables<'t> {
             let json = entry.map(|entry| decode_entry(entry.value())).transpose()?;
             return Ok(AppendOutcome::Existing(json.flatten()));
         }
-        self.append_encoded([(head, entry, encode_entry(logged_ms, json)?.as_slice(), owner)])?;
+        self.append_encoded([(
+            head,
+            entry,
+            encode_entry(logged_ms, json)?.as_slice(),
+            attribution,
+        )])?;
         Ok(AppendOutcome::New)
     }
 
     /// Appends envelopes, already compressed by [`encode_entry`], whose ids are known to be new.
     pub(super) fn append_encoded<'a>(
         &mut self,
-        rows: impl IntoIterator<Item = (&'a EnvelopeSummary, &'a Hash, &'a [u8], Option<&'a str>)>,
+        rows: impl IntoIterator<
+            Item = (&'a EnvelopeSummary, &'a Hash, &'a [u8], Option<&'a AnswerAttribution>),
+        >,
     ) -> Result<(), redb::Error> {
         let mut bytes = self.size_bytes()?;
-        for (number, (head, entry, packed, owner)) in (self.envelope_count()?..).zip(rows) {
+        for (number, (head, entry, packed, attribution)) in (self.envelope_count()?..).zip(rows) {
             self.envelopes.insert(number, packed)?;
             self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
             self.times.insert((head.at_ms, &head.id.0), ())?;
             self.tree.append_leaf(number, entry)?;
-            if let Some(owner) = owner {
+            if let Some(owner) = attribution.and_then(|it| it.owner.as_deref()) {
                 self.owners.insert(number, owner)?;
+            }
+            if let Some(salt) = attribution.and_then(|it| it.salt) {
+                self.salts.insert(number, &salt.0)?;
+            }
+            if let Some((conversation, turn)) = attribution.and_then(|it| it.turn.as_ref()) {
+                self.turns.insert((conversation.as_str(), *turn), &head.id.0)?;
             }
             bytes += packed.len() as u64 + HEAD_BYTES;
         }
@@ -153,6 +177,7 @@ impl<'t> LogTables<'t> {
                 .map(|it| (entry_timestamp_ms(it.value()), it.value().len()));
             if let Some((logged_ms, length)) = entry.filter(|(_, length)| *length > TIME_BYTES) {
                 self.envelopes.insert(number, &logged_ms.to_be_bytes()[..])?;
+                self.salts.remove(number)?;
                 (erased, bytes) = (erased + 1, bytes.saturating_sub((length - TIME_BYTES) as u64));
             }
         }
@@ -185,6 +210,7 @@ impl<'t> LogTables<'t> {
                 break;
             }
             self.envelopes.remove(number)?;
+            self.salts.remove(number)?;
             self.state.insert(STALE, 1)?;
             bytes = bytes.saturating_sub(entry_bytes as u64 + HEAD_BYTES);
             self.state.insert(BYTES, bytes)?;
@@ -283,6 +309,35 @@ pub(super) fn find_owner_account(
     Ok(owners.get(number)?.map(|owner| owner.value().to_owned()))
 }
 
+pub(super) fn find_salt(
+    read: &ReadTransaction,
+    id: EnvelopeId,
+) -> Result<Option<Salt>, redb::Error> {
+    let (Some(number), Some(salts)) =
+        (sequence_number(read, id)?, missing_table_as_none(read.open_table(SALTS))?)
+    else {
+        return Ok(None);
+    };
+    Ok(salts.get(number)?.map(|salt| Salt(*salt.value())))
+}
+
+/// Lists the latest `count` turns of a conversation, newest first.
+pub(super) fn latest_turns(
+    read: &ReadTransaction,
+    conversation: &str,
+    count: usize,
+) -> Result<Vec<(u64, EnvelopeSummary)>, redb::Error> {
+    let Some(table) = missing_table_as_none(read.open_table(TURNS))? else { return Ok(Vec::new()) };
+    let mut turns = Vec::new();
+    for row in table.range((conversation, 0)..=(conversation, u64::MAX))?.rev().take(count) {
+        let (key, id) = row?;
+        turns.extend(
+            read_envelope_head(read, EnvelopeId(*id.value()))?.map(|head| (key.value().1, head)),
+        );
+    }
+    Ok(turns)
+}
+
 /// Whether free pages of the database file may still hold the bytes of removed envelopes.
 pub(super) fn has_stale_pages(read: &ReadTransaction) -> Result<bool, redb::Error> {
     let Some(state) = missing_table_as_none(read.open_table(STATE))? else { return Ok(false) };
@@ -342,6 +397,8 @@ pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::
     tables.copy(HEADS)?;
     tables.copy(TIMES)?;
     tables.copy(OWNERS)?;
+    tables.copy(SALTS)?;
+    tables.copy(TURNS)?;
     tables.copy(STATE)?;
     tables.write.open_table(STATE)?.remove(STALE)?;
     Ok(())

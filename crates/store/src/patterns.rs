@@ -247,13 +247,13 @@ fn decode_pattern(bytes: &[u8]) -> Result<Pattern, StoreError> {
     Pattern::from_bytes(bytes).map_err(damaged)
 }
 
-type PatternsRead = Result<Result<Vec<PatternWithContent>, StoreError>, redb::Error>;
+type ReadPatternsResult = Result<Result<Vec<PatternWithContent>, StoreError>, redb::Error>;
 
 /// Reads the given patterns, skipping missing ones.
 fn read_patterns(
     transaction: &ReadTransaction,
     ids: impl IntoIterator<Item = Result<PatternId, StorageError>>,
-) -> PatternsRead {
+) -> ReadPatternsResult {
     let Some(patterns) = missing_table_as_none(transaction.open_table(PATTERNS))? else {
         return Ok(Ok(Vec::new()));
     };

@@ -14,7 +14,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::UsageChargeWithOwner;
+use bizra_domain::ledger::AnswerAttribution;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeSummary};
 use bizra_proof::tlog::Hash;
 use redb::{ReadTransaction, WriteTransaction};
@@ -76,7 +76,7 @@ pub(super) struct WalRecord {
     pub(super) number: u64,
     pub(super) head: EnvelopeSummary,
     pub(super) entry: Hash,
-    pub(super) attribution: Option<UsageChargeWithOwner>,
+    pub(super) attribution: Option<AnswerAttribution>,
     /// Timestamp and compressed envelope JSON, from [`log::encode_entry`].
     pub(super) packed: Vec<u8>,
 }
@@ -178,7 +178,9 @@ pub(super) fn apply_records_to_tables(
     let size = log.envelope_count()?;
     let records = &records[records.partition_point(|it| it.number < size)..];
     log.append_encoded(
-        records.iter().map(|it| (&it.head, &it.entry, it.packed.as_slice(), it.owner())),
+        records
+            .iter()
+            .map(|it| (&it.head, &it.entry, it.packed.as_slice(), it.attribution.as_ref())),
     )?;
     let attributions = records.iter().filter_map(|it| it.attribution.as_ref());
     ledger::add_to_daily_totals(write, &attributions.map(|it| &it.debit).collect::<Vec<_>>())

@@ -12,7 +12,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bizra_domain::federation::ProposalLimits;
-use bizra_domain::ledger::{LedgerEntry, UsageChargeWithOwner};
+use bizra_domain::ledger::{AnswerAttribution, LedgerEntry};
 use bizra_domain::preference::{ForgetScope, PreferenceSubjectId};
 use bizra_gates::trust::SenderKey;
 use bizra_proof::envelope::log::ErasureSelection;
@@ -55,7 +55,7 @@ pub(super) enum WriteOp {
         head: EnvelopeSummary,
         entry: Hash,
         json: Vec<u8>,
-        attribution: Option<Box<UsageChargeWithOwner>>,
+        attribution: Option<Box<AnswerAttribution>>,
     },
     Erase(ErasureSelection),
     /// Compacts the database file by replacing it with a copy that has no free pages.
@@ -476,11 +476,11 @@ impl StoreWriter {
             i64::try_from(passed.as_millis()).unwrap_or(i64::MAX),
         );
         let fault = log_clock.check_wall_clock(clock_ms);
-        if self.shared.clock_fault.load().as_deref().copied() != fault {
+        if self.shared.implausible_clock_reading.load().as_deref().copied() != fault {
             if let Some(fault) = fault {
                 warn!(clock_ms, "{}", fault.as_str());
             }
-            self.shared.clock_fault.store(fault.map(Arc::new));
+            self.shared.implausible_clock_reading.store(fault.map(Arc::new));
         }
         now_ms
     }
@@ -645,8 +645,7 @@ fn run_transaction<'a>(
                 }
                 WriteOp::Append { head, entry, json, attribution } => {
                     let log = get_or_open_table(&mut log, || LogTables::open(&write))?;
-                    let owner = attribution.as_ref().and_then(|it| it.owner.as_deref());
-                    let appended = log.append(head, entry, json, owner, now_ms)?;
+                    let appended = log.append(head, entry, json, attribution.as_deref(), now_ms)?;
                     debits.extend(
                         attribution
                             .iter()

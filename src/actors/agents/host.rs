@@ -9,7 +9,7 @@ use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{PatternDraft, PatternSource, PatternTags};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 
 use super::{AgentRuntime, CALL_TIMEOUT, envelope_id_and_hash};
 use crate::actor::{ActorError, run_blocking};
@@ -33,16 +33,16 @@ fn into_host_future<'a, T>(
 impl AgentHostFunctions {
     /// Returns the account to charge. A visiting agent is charged to its home node, so that member's quotas apply to
     /// it.
-    fn billed_client(&self) -> Option<ClientAddr> {
+    fn billed_client(&self) -> Option<ClientIdentity> {
         match &self.record.home {
             Some(home) => {
-                public_key_from_peer_id(home).map(|key| ClientAddr::Member(key.node_id()))
+                public_key_from_peer_id(home).map(|key| ClientIdentity::Member(key.node_id()))
             }
             None => format!("{:24}", self.record.agent.permit.name)
                 .as_bytes()
                 .try_into()
                 .ok()
-                .map(ClientAddr::Agent),
+                .map(ClientIdentity::Agent),
         }
     }
 

@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, ScannedModel};
+use bizra_backends::edge::checker::AnswerChecker;
 use bizra_backends::models::tuning::SpeculativeDecodingModels;
 use bizra_config::{EdgeConfig, Engine};
 use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::fit::{AnswerPlausibilityScore, ClaimedModelOutput};
 use bizra_domain::inference::tools::AnswerFormat;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelFootprint, ModelInfo, Tier,
@@ -160,7 +160,10 @@ impl ModelCache {
             .settings()
             .apply_sampling_defaults(&seen, &request.sampling)
             .filter(|_| !request.is_from_peer && !request.form.is_encoder_task());
-        request.sampling = sampling.clone().unwrap_or(request.sampling);
+        request.sampling = sampling.unwrap_or(request.sampling);
+        if !request.form.is_encoder_task() && !is_decision {
+            request.sampling = request.sampling.with_engine_defaults();
+        }
         seen.role = self.select_engine_role(&seen, &request).await;
         check_capabilities(&request, &seen)?;
         // Encoders run in separate processes, and pattern memory must not wait behind a long generation.
@@ -173,7 +176,7 @@ impl ModelCache {
         let mut partial = PartialAnswer::new(&request, chunks.as_ref(), began, HELD_TOKENS_MAX);
         let mut generated = loop {
             let lease = self.acquire(&seen, request.load.keep_alive).await?;
-            let LoadedModel { engine, digest } = &lease.model;
+            let LoadedModel { engine, digest, converted_from } = &lease.model;
             let (model_digest, build) = (Some(digest.clone()), Some(engine.build_id().to_owned()));
             let producer =
                 ModelAndEngineId { model: seen.name.clone(), model_digest, engine: build };
@@ -197,7 +200,9 @@ impl ModelCache {
                 Ok(received) => {
                     lease.record_answer_duration(received.duration);
                     let ModelAndEngineId { model, model_digest, engine } = producer;
-                    break received.into_generation_result(&request, model, model_digest, engine);
+                    let generated =
+                        received.into_generation_result(&request, model, model_digest, engine);
+                    break GenerationResult { converted_from: converted_from.clone(), ..generated };
                 }
                 Err(AnswerInterruption::Cancelled) => return Err(BackendError::Cancelled),
                 Err(AnswerInterruption::TimedOut) => {
@@ -255,30 +260,30 @@ impl ModelCache {
             }
             partial.discard_generated_text();
         };
-        generated.sampling = sampling.map(Box::new);
+        generated.sampling = Some(Box::new(request.sampling.clone()));
         Ok(generated)
     }
 
-    /// Scores a claimed answer with the model that has `model_digest`, in a temporary engine process. Returns `None` if
-    /// there is no such model or not enough free memory for it.
-    async fn score_claimed_answer(
+    /// Checks an answer against the model that has `model_digest`, in a temporary engine process.
+    async fn check_claimed_answer(
         self: &Arc<Self>,
         request: &InferenceRequest,
-        answer: &ClaimedModelOutput,
+        answer: &ClaimedAnswer,
         model: &str,
         model_digest: &str,
-    ) -> Result<Option<AnswerPlausibilityScore>, BackendError> {
-        let Some((source, bytes)) = self.find_by_digest(model, model_digest).await else {
-            return Ok(None);
-        };
-        if machine::detect_resources().memory_available().is_some_and(|free| free / 2 < bytes) {
-            return Ok(None);
+    ) -> Result<AnswerEvidence, String> {
+        let found = self.find_by_digest(model, model_digest).await;
+        let ScannedModel { source, header, server, .. } =
+            found.ok_or("this node does not have the model")?;
+        let header = header?;
+        if machine::detect_resources()
+            .memory_available()
+            .is_some_and(|free| free / 2 < header.weights_bytes)
+        {
+            return Err("too little memory is free for a second copy of the model".to_owned());
         }
-        let failed = |reason: String| BackendError::Failed { backend: NAME.to_owned(), reason };
-        let engine = BuiltInEngine::start_standalone(&source).await;
-        let engine = engine.map_err(|error| failed(error.to_string()))?;
-        let fit = engine.score_answer(request, answer, Timestamp::now()).await;
-        fit.map(Some).map_err(|error| failed(error.to_string()))
+        let mut checker = AnswerChecker::new(source, header, server.as_deref().cloned());
+        Box::pin(checker.check(request, answer, Timestamp::now())).await
     }
 
     fn model_info(&self, model: ScannedModel, load_status: ModelLoadStatus) -> ModelInfo {
@@ -449,7 +454,7 @@ impl Actor for EdgeBackend {
             }
             BackendMsg::Check { request, answer, model, model_digest, reply } => {
                 context.spawn_reply(reply, async move {
-                    cache.score_claimed_answer(&request, &answer, &model, &model_digest).await
+                    cache.check_claimed_answer(&request, &answer, &model, &model_digest).await
                 });
             }
             BackendMsg::Generate { request, pieces, until, reply } => {

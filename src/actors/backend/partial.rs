@@ -49,7 +49,7 @@ pub(super) struct PartialAnswer<'r> {
     prompt_tokens: Option<usize>,
     time_to_first_token: Option<Duration>,
     preemptions: u32,
-    /// Model and engine of the current attempt, held until its server has accepted the request.
+    /// Model and engine of the current attempt. Not reported to the caller until the backend has accepted the request.
     producer: Option<ModelAndEngineId>,
     /// Whether a server has refused to continue from the partial answer (assistant prefill).
     is_prefill_refused: bool,

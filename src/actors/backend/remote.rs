@@ -690,7 +690,9 @@ impl Actor for RemoteBackend {
                     backend.set_model_keep_alive(&model, keep_alive).await
                 }),
             // A remote server's weights are not accessible, so its answers cannot be checked.
-            BackendMsg::Check { reply, .. } => reply.send(Ok(None)),
+            BackendMsg::Check { reply, .. } => {
+                reply.send(Err("a model server cannot check answers".to_owned()))
+            }
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let (name, give_up) = (self.name().to_owned(), context.deadline());
                 context.spawn(async move {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_domain::gossip::checks::{SpotCheckBudget, SpotCheckRecord, answer_matches_model};
+use bizra_domain::gossip::checks::{SpotCheckBudget, SpotCheckRecord};
 use bizra_domain::gossip::{FederationError, Peer};
-use bizra_domain::inference::fit::AnswerPlausibilityScore;
-use bizra_domain::inference::{TEMPERATURE_DEFAULT, Tier};
+use bizra_domain::inference::Tier;
+use bizra_domain::inference::check::{AnswerEvidence, REFUSAL_LOG_RATIO};
 use bizra_os::clock;
 use bizra_p2p::link::UnverifiedPeerAnswer;
+use bizra_proof::bundle::Bundle;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
 use tokio::sync::mpsc;
@@ -51,13 +52,13 @@ impl GossipService {
                 self.wait_until_backends_busy_or_idle(false).await;
                 let start = Instant::now();
                 let checked = tokio::select! {
-                    fit = self.score_answer(&answer) => Some(fit),
+                    evidence = self.compute_answer_evidence(&answer) => Some(evidence),
                     () = self.wait_until_backends_busy_or_idle(true) => None,
                 };
                 budget.spend(began.elapsed(), start.elapsed());
-                let Some(fit) = checked else { continue };
-                if let Some(fit) = fit {
-                    self.record_spot_check(&answer, &fit).await;
+                let Some(evidence) = checked else { continue };
+                if let Some(evidence) = evidence {
+                    self.record_spot_check(&answer, &evidence).await;
                 }
                 break;
             }
@@ -78,49 +79,61 @@ impl GossipService {
         }
     }
 
-    /// Scores an answer with the local copy of its model. Returns `None` if there is no such model or the check fails.
-    async fn score_answer(
+    /// Checks an answer against the local copy of its model. Returns `None` if that gives no evidence.
+    async fn compute_answer_evidence(
         &self,
         peer_answer: &UnverifiedPeerAnswer,
-    ) -> Option<AnswerPlausibilityScore> {
+    ) -> Option<AnswerEvidence> {
         let UnverifiedPeerAnswer { request, answer, model, model_digest, .. } = peer_answer.clone();
+        // Builds of llama.cpp render tools differently. Elsewhere a false token count must not excuse an answer.
+        let needs_same_prompt = request.tools.is_some();
         let deadline = Deadline::after(CHECK_TIMEOUT);
-        let fit = self.actor.edge.check(deadline, Box::new(request), answer, model, model_digest);
-        match fit.await {
-            Ok(Ok(fit)) => fit,
-            Ok(Err(error)) => {
-                debug!(actor = NAME, %error, "failed to check a member's answer");
-                None
-            }
-            Err(error) => {
-                debug!(actor = NAME, %error, "failed to check a member's answer");
-                None
-            }
-        }
+        let checked = self.actor.edge.check(
+            deadline,
+            Box::new(request),
+            Box::new(answer),
+            model,
+            model_digest,
+        );
+        let evidence = checked.await.unwrap_or_else(|error| Err(error.to_string()));
+        let evidence = evidence
+            .inspect_err(|reason| debug!(actor = NAME, reason, "cannot check a member's answer"));
+        // A client must not be able to frame a member by its choice of sampling.
+        evidence.ok().filter(|it| {
+            it.tokens > 0 && !it.has_ambiguous_tokens && (it.has_same_prompt || !needs_same_prompt)
+        })
     }
 
     /// Records the result of spot-checking a member's answer. A member caught using another model than it claimed
     /// receives no further requests.
-    async fn record_spot_check(
-        &self,
-        checked: &UnverifiedPeerAnswer,
-        score: &AnswerPlausibilityScore,
-    ) {
+    async fn record_spot_check(&self, checked: &UnverifiedPeerAnswer, evidence: &AnswerEvidence) {
         let UnverifiedPeerAnswer { peer_id, request, answer, envelope, .. } = checked;
-        let temperature = request.sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
-        let Some(is_own) = answer_matches_model(score, temperature) else { return };
+        let AnswerEvidence { tokens, discrepancy, .. } = *evidence;
+        let log_likelihood_ratio = evidence.weight();
+        let is_own = log_likelihood_ratio < REFUSAL_LOG_RATIO;
         self.actor.meter.record_model_spot_check(is_own);
         let history = request.history_text().unwrap_or_default();
-        let named = [&request.prompt, &history, &answer.text].map(String::as_str).join("\0");
+        let named = [&request.prompt, &history, &answer.reasoning, &answer.text]
+            .map(String::as_str)
+            .join("\0");
         let digest = domain_separated_digest(named.as_bytes()).to_hex();
-        let envelope = String::from_utf8_lossy(envelope);
+        let envelope: serde_json::Value = serde_json::from_slice(envelope).unwrap_or_default();
+        let envelope_id = envelope["id"].as_str().unwrap_or_default().to_owned();
+        // With the salt and the reasoning, whoever has the question can repeat the check.
+        let bundle = Bundle {
+            salt: request.salt,
+            reasoning: answer.reasoning.clone(),
+            envelope,
+            ..Bundle::default()
+        };
+        let bundle = serde_json::json!(bundle).to_string();
         let noted = self.update_persisted_state(|kept| {
             let known = &kept.roster;
             kept.checks.retain(|peer_id, _| known.member(peer_id).is_some());
             let Some(member) = known.member(peer_id) else { return Ok(None) };
             let node_id = node_id(&member.card);
             let record = kept.checks.entry(peer_id.clone()).or_default();
-            record.record_result(is_own, digest, &envelope);
+            record.record_result(log_likelihood_ratio, digest, &bundle);
             record.evidence.take_if(|_| !self.actor.store.stores_envelope_bodies());
             Ok(Some((node_id, record.clone())))
         });
@@ -132,21 +145,18 @@ impl GossipService {
                 return;
             }
         };
-        if is_own {
+        if is_own && !record.is_flagged() {
             return;
         }
-        let AnswerPlausibilityScore { tokens, mean_gap, deviation, .. } = score;
-        let envelope_id = serde_json::from_str::<serde_json::Value>(&envelope);
-        let envelope_id = envelope_id.map(|it| it["id"].as_str().unwrap_or_default().to_owned());
-        let envelope_id = envelope_id.unwrap_or_default();
+
         let SpotCheckRecord { checked, mismatched, .. } = record;
         warn!(
             actor = NAME,
             node_id,
             envelope_id,
             tokens,
-            mean_gap,
-            deviation,
+            log_likelihood_ratio,
+            ?discrepancy,
             checked,
             mismatched,
             is_found_out = record.is_flagged(),

@@ -11,7 +11,7 @@ use bizra_domain::gossip::wire::{
     COPY_PROTOCOL, MEMBERSHIP_PROTOCOL, MembershipRequest, MembershipResponse, PeerReportedState,
     SharedModel, WORK_PROTOCOL,
 };
-use bizra_domain::gossip::{FederationError, PeerTrouble};
+use bizra_domain::gossip::{FederationError, PeerUnavailableReason};
 use bizra_gates::constitution::document::Penalty;
 use bizra_gates::score::Score;
 use bizra_gates::trust::{Reputation, SenderKey};
@@ -254,7 +254,8 @@ impl GossipService {
             .await;
         }
         // A relay does not help if the peer is connected but silent.
-        if answer.as_ref().is_err_and(|error| error.failure_kind() != PeerTrouble::Other) {
+        if answer.as_ref().is_err_and(|error| error.failure_kind() != PeerUnavailableReason::Other)
+        {
             let through = relays.iter().filter(|(relay, _)| *relay != peer_record.peer_id);
             let through: Vec<_> =
                 through.map(|(relay, address)| circuit_address(relay, address)).collect();
@@ -277,7 +278,7 @@ impl GossipService {
             Ok(MembershipResponse::Countersigned { .. }) => self.on_probe_failure(
                 &network,
                 &peer_record,
-                PeerTrouble::Other,
+                PeerUnavailableReason::Other,
                 "the member sent an unexpected response".to_owned(),
             ),
             Ok(MembershipResponse::Done { members }) => {
@@ -286,10 +287,15 @@ impl GossipService {
                 let reason =
                     "the member does not know yet that this node has rejoined the federation"
                         .to_owned();
-                self.on_probe_failure(&network, &peer_record, PeerTrouble::Other, reason);
+                self.on_probe_failure(&network, &peer_record, PeerUnavailableReason::Other, reason);
             }
             Ok(MembershipResponse::Refused { reason }) => {
-                self.on_probe_failure(&network, &peer_record, PeerTrouble::Refuses, reason);
+                self.on_probe_failure(
+                    &network,
+                    &peer_record,
+                    PeerUnavailableReason::Refuses,
+                    reason,
+                );
             }
             Err(error) => self.on_probe_failure(
                 &network,
@@ -443,7 +449,7 @@ impl GossipService {
         &self,
         network: &P2pNetwork,
         peer_record: &SignedPeerRecord,
-        failure_kind: PeerTrouble,
+        failure_kind: PeerUnavailableReason,
         reason: String,
     ) {
         let (was_there, failures) = {

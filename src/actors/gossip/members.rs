@@ -16,7 +16,7 @@ use bizra_domain::gossip::wire::{
 };
 use bizra_domain::gossip::{
     FederationError, FederationMode, IssuedInvitation, NearbyNode, P2pNetworkSnapshot, Peer,
-    PeerTrouble,
+    PeerUnavailableReason,
 };
 use bizra_os::clock;
 use bizra_p2p::membership::MembershipSnapshot;
@@ -136,7 +136,7 @@ pub(super) struct MemberProbeStatus {
     /// Consecutive failed probes.
     pub(super) failures: u32,
     /// Cause of the last failed probe.
-    pub(super) last_error: Option<(PeerTrouble, String)>,
+    pub(super) last_error: Option<(PeerUnavailableReason, String)>,
     /// Earliest time of the next probe.
     pub(super) next_probe_at: Option<Instant>,
     pub(super) is_probing: bool,
@@ -288,7 +288,7 @@ impl GossipService {
             return Ok(network);
         }
         let unusable = |error: &dyn std::fmt::Display| {
-            P2pError::Unreachable(PeerTrouble::Other, error.to_string())
+            P2pError::Unreachable(PeerUnavailableReason::Other, error.to_string())
         };
         let mut secret = [0; 32];
         match from_hex(&kept.secret.0) {
@@ -806,7 +806,7 @@ pub(super) async fn membership_request(
     let answer = network.request(peer_id, addresses, MEMBERSHIP_PROTOCOL, request);
     let late = || {
         let reason = "the peer is connected but does not respond".to_owned();
-        Err(P2pError::Unreachable(PeerTrouble::Other, reason))
+        Err(P2pError::Unreachable(PeerUnavailableReason::Other, reason))
     };
     let answer = tokio::time::timeout(EXCHANGE_TIMEOUT, answer).await.unwrap_or_else(|_| late());
     answer.map(|(answer, _)| answer)
@@ -844,9 +844,11 @@ impl MemberProbeStatus {
         let seen = self.state.as_ref();
         let models = seen.map(|state| state.models.iter().map(|model| model.name.clone()));
         let is_asked = state == "alive" && self.distrust.is_none();
-        let distrust = self.distrust.clone().map(|reason| (PeerTrouble::Distrusted, reason));
+        let distrust =
+            self.distrust.clone().map(|reason| (PeerUnavailableReason::Distrusted, reason));
         let unseen = || {
-            let reason = || (PeerTrouble::Other, "the member has not responded yet".to_owned());
+            let reason =
+                || (PeerUnavailableReason::Other, "the member has not responded yet".to_owned());
             self.state.is_none().then(reason)
         };
         let (trouble, note) = distrust.or_else(|| self.last_error.clone()).or_else(unseen).unzip();

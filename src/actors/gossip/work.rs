@@ -9,7 +9,7 @@ use bizra_domain::gossip::wire::{
     PeerInferenceChunk, PeerInferenceFailure, PeerInferenceRequest, WORK_HEARTBEAT,
 };
 use bizra_domain::inference::{AnswerChunk, InferenceRequest, PROGRESS_INTERVAL};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_p2p::FrameStream;
 use bizra_proof::bytes::from_hex;
 use bizra_proof::digest::domain_separated_digest;
@@ -72,7 +72,7 @@ impl GossipService {
         let id = id.map_err(|error| rejected(format!("envelope_id: {error}")))?;
         let request = peer_request.request.validate(&self.actor.limits);
         let request = request.map_err(|error| rejected(error.to_string()))?;
-        let request = InferenceRequest { is_from_peer: true, ..request };
+        let request = InferenceRequest { is_from_peer: true, salt: peer_request.salt, ..request };
         if self.actor.config.parallel == 0 {
             let reason =
                 "the member does not serve requests from other nodes (gossip.parallel is 0)"
@@ -159,12 +159,12 @@ fn peer_disconnected_error() -> PeerInferenceFailure {
     PeerInferenceFailure::Failed { reason: "the other node disconnected".to_owned() }
 }
 
-/// Maps a member's peer id to a `ClientAddr`, so that per-client limits treat the member as one client.
-pub(super) fn client_addr_for_peer(peer_id: &str) -> ClientAddr {
+/// Maps a member's peer id to a `ClientIdentity`, so that per-client limits treat the member as one client.
+pub(super) fn client_addr_for_peer(peer_id: &str) -> ClientIdentity {
     // Only a non-member can have a peer id without a transport key.
     let key = public_key_from_peer_id(peer_id).map_or_else(
         || *domain_separated_digest(peer_id.as_bytes()).as_bytes(),
         |key| *key.as_bytes(),
     );
-    ClientAddr::Member(NodeId::from_public_key(&key))
+    ClientIdentity::Member(NodeId::from_public_key(&key))
 }

@@ -6,7 +6,7 @@ use std::mem::{replace, take};
 use std::time::Duration;
 
 use bizra_domain::gossip::roster::public_key_from_peer_id;
-use bizra_domain::gossip::{P2pNetworkSnapshot, Peer, PeerTrouble};
+use bizra_domain::gossip::{P2pNetworkSnapshot, Peer, PeerUnavailableReason};
 use bizra_domain::ledger::member_account_name;
 use bizra_hunter::{MetricSample, MonitoredSignal};
 use bizra_os::{clock, process};
@@ -445,7 +445,8 @@ impl<'a> MetricReadingsBuilder<'a> {
             } else {
                 0.0
             };
-            let is_found_out = foreign > 0.0 && peer.trouble == Some(PeerTrouble::Distrusted);
+            let is_found_out =
+                foreign > 0.0 && peer.trouble == Some(PeerUnavailableReason::Distrusted);
             let counted =
                 format!("{} of {} that were checked", peer.foreign_answers, peer.checked_answers);
             self.add_reading(

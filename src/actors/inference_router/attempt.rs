@@ -15,12 +15,12 @@ use bizra_domain::inference::{
 use bizra_domain::ledger::Usage;
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
+use bizra_proof::answer::EgressRecord;
 use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{Instrument, Span, debug, info};
 
-use crate::actors::inference_router::egress::ExternalRequestRecord;
 use crate::actors::inference_router::peer::MemberTimeouts;
 use crate::actors::inference_router::pool::{
     AdmissionRejection, BackendCallPermit, BackendPool, BreakerSelector,
@@ -62,11 +62,13 @@ pub(super) struct AttemptLog {
     /// Holds back generated text from the caller until it has been scanned for secrets.
     pub(super) leak_guard: CredentialLeakFilter,
     /// Requests sent to external backends.
-    pub(super) egress: Vec<ExternalRequestRecord>,
+    pub(super) egress: Vec<EgressRecord>,
     /// Index of the last backend tried. Once text has been streamed, the last backend that continued the answer.
     pub(super) backend: usize,
     /// Usage ledger account of the machine that hosts the last backend tried.
     pub(super) machine: String,
+    /// Seed for a sampled answer whose client gave none. It is the same for every attempt, so that one can be replayed.
+    pub(super) default_seed: Option<u64>,
     /// Start of the call that produced the first chunk, and the time to that chunk.
     first_chunk: Option<(Instant, Duration)>,
     /// Estimated number of tokens in the chunks so far.
@@ -451,6 +453,13 @@ impl<'r> FailoverRunner<'r> {
             self.log_attempt(index, word, began.elapsed());
             trace::record_attempt(&span, word, outcome.as_ref().ok());
             stalls = if self.log.transcript.sent_prefix().tokens > sent { 0 } else { stalls + 1 };
+            // The client did not ask for the seed, so a server that rejects it must not fail the request.
+            if matches!(&outcome, Err(BackendError::Rejected { reason, .. }) if reason.contains("seed"))
+                && request.sampling.seed.is_none()
+                && self.log.default_seed.take().is_some()
+            {
+                continue;
+            }
             if !is_restarting
                 || stalls >= STALLS_MAX
                 || self.log.has_streamed() && !self.can_resume_stream()
@@ -503,10 +512,15 @@ impl<'r> FailoverRunner<'r> {
             progress.is_some().then_some(sender),
             Box::new(log.transcript.continuation_request(request)),
         );
-        let (next, mut outbound) = match router.redact_if_external(backend, next).await {
+        let (mut next, mut outbound) = match router.redact_if_external(backend, next).await {
             Ok(redacted) => redacted,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        // Providers differ in whether they accept a seed, and none lets its answers be checked.
+        let is_provider = backend.kind == "anthropic"
+            || outbound.is_some() && matches!(backend.addr, BackendAddr::Actor(_));
+        next.sampling.seed = next.sampling.seed.or(log.default_seed.filter(|_| !is_provider));
+        let sampling = Box::new(next.sampling.clone());
         // Record before sending, so that a restart cannot lose the entry.
         if let Some(outbound) = &outbound {
             log.egress.truncate(EGRESS_MAX - 1);
@@ -539,7 +553,7 @@ impl<'r> FailoverRunner<'r> {
         let owe = |log: &AttemptLog, model: &str, input: usize| {
             let usage =
                 Usage::for_request(input + prefix_tokens, 0, log.output_tokens, began.elapsed());
-            hold.create_bill(&log.machine, model, usage).charge_on_drop();
+            hold.create_usage_charge(&log.machine, model, usage).charge_on_drop();
         };
         if !is_continued {
             owe(log, &model, input);
@@ -610,6 +624,9 @@ impl<'r> FailoverRunner<'r> {
             Ok((answer, ())) => answer?,
             Err(error) => Err(error),
         };
+        if let Ok(generated) = &mut answer {
+            generated.sampling.get_or_insert(sampling);
+        }
         if let Some((entry, outbound)) = log.egress.last_mut().zip(outbound) {
             *entry = outbound.egress;
         }

@@ -1,7 +1,6 @@
 //! Requests to external backends: redacted on the way out, restored on the way back, and recorded in the envelope. See
 //! ADR 0023.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
@@ -13,32 +12,17 @@ use bizra_domain::inference::egress::{
 use bizra_domain::inference::tools::AnswerFormat;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
 use bizra_gates::redaction::{RedactionPlaceholderMap, Redactor, SensitiveValues};
-use serde::Serialize;
+use bizra_proof::answer::EgressRecord;
 use tokio::sync::mpsc;
 
 use crate::actor::run_blocking;
 use crate::actors::inference_router::{Backend, BackendAddr, RouterService};
 use crate::messages::addr::CallError;
 
-/// Record of one request sent to an external backend (destination and redactions), included in the answer's envelope.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(super) struct ExternalRequestRecord {
-    backend: String,
-    /// Host of the external server, or the federation member's account name in the usage ledger.
-    destination: String,
-    mode: RedactionMode,
-    /// Number of distinct redacted values, by kind.
-    redacted: BTreeMap<&'static str, usize>,
-    /// Hex SHA-256 of the request body; `None` if the backend did not answer.
-    sha256: Option<String>,
-    /// Number of tool calls in which redaction placeholders were not replaced by the original secrets.
-    unrestored_calls: usize,
-}
-
 /// In-flight request to an external backend, with the state needed to restore redacted values.
 #[derive(Debug)]
 pub(super) struct ExternalBackendRequest<'r> {
-    pub(super) egress: ExternalRequestRecord,
+    pub(super) egress: EgressRecord,
     placeholders: Option<RedactionPlaceholderMap>,
     restore_tools: &'r [String],
     /// Whether the answer's text is JSON.
@@ -109,11 +93,14 @@ impl RouterService {
         }
         let outbound = ExternalBackendRequest {
             placeholders: placeholders.filter(|_| !redacted.is_empty()),
-            egress: ExternalRequestRecord {
+            egress: EgressRecord {
                 backend: name.to_owned(),
                 destination,
-                mode: config.mode,
-                redacted,
+                mode: config.mode.as_str().to_owned(),
+                redacted: redacted
+                    .into_iter()
+                    .map(|(kind, count)| (kind.to_owned(), count))
+                    .collect(),
                 sha256: None,
                 unrestored_calls: 0,
             },

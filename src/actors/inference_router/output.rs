@@ -33,9 +33,13 @@ impl AnswerForOutputGates<'_> {
         let calls = (!calls.is_empty()).then(|| {
             let decoded =
                 calls.iter().map(ToolCall::gate_input_text).collect::<Vec<_>>().join("\n\n");
-            let known_secrets = self.known_secrets(&decoded);
-            let facts = (!known_secrets.is_empty())
-                .then(|| Box::new(ContentMetadata { known_secrets, ..ContentMetadata::default() }));
+            let secrets_already_in_conversation = self.secrets_already_in_conversation(&decoded);
+            let facts = (!secrets_already_in_conversation.is_empty()).then(|| {
+                Box::new(ContentMetadata {
+                    secrets_already_in_conversation,
+                    ..ContentMetadata::default()
+                })
+            });
             ("calls", GateInput { facts, ..GateInput::text(decoded) })
         });
         let thoughts = (!thoughts.trim().is_empty()).then(|| {
@@ -53,7 +57,7 @@ impl AnswerForOutputGates<'_> {
     }
 
     /// Returns the secrets in `text` that the conversation already contains, which are therefore not leaks.
-    fn known_secrets(&self, text: &str) -> Vec<String> {
+    fn secrets_already_in_conversation(&self, text: &str) -> Vec<String> {
         let spans = harm::find_sensitive_spans(text)
             .into_iter()
             .filter(|it| it.kind.category() == HarmCategory::Secrets);
@@ -82,7 +86,7 @@ impl AnswerForOutputGates<'_> {
                 },
             ],
             provider_counts: self.work.clone(),
-            known_secrets: self.known_secrets(&generated.text),
+            secrets_already_in_conversation: self.secrets_already_in_conversation(&generated.text),
             ..ContentMetadata::default()
         };
         let facts = Some(Box::new(facts));

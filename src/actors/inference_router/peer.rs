@@ -7,33 +7,34 @@ use std::time::{Duration, Instant};
 use bizra_domain::gossip::wire::{
     PeerInferenceChunk, PeerInferenceRequest, SharedModel, WORK_HEARTBEAT, WORK_PROTOCOL,
 };
+use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_domain::inference::continuation::ModelAndEngineId;
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::fit::ClaimedModelOutput;
 use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawInferenceRequest};
 use bizra_domain::inference::task::{
     DIMENSIONS_MAX, EncoderOutputVector, INPUTS_MAX, vectors_digest,
 };
-use bizra_domain::inference::tools::ToolCall;
+
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, FinishReason, GenerationResult, InferenceRequest, ModelFootprint,
-    ModelInfo, Tier, TimeoutStage, estimate,
+    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelFootprint, ModelInfo,
+    Sampling, Tier, TimeoutStage, estimate,
 };
+use bizra_domain::model_store::SHARDS_MAX;
 use bizra_os::clock;
-use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerSlot, UnverifiedPeerAnswer};
+use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerRoutingEntry, UnverifiedPeerAnswer};
 use bizra_p2p::{FRAME_BYTES_MAX, FrameStream, P2pError};
-use bizra_proof::digest::{domain_separated_digest, sha256_hex};
+use bizra_proof::answer::{AnswerPayload, INFERENCE};
+use bizra_proof::digest::{Digest, domain_separated_digest, sha256_hex};
 use bizra_proof::envelope::{
     EnvelopeId, PAYLOAD_BYTES_MAX, ParentRef, VerifiedEnvelope, VerifyOptions, verify_and_parse,
 };
 use bizra_proof::identity::PublicKey;
-use bizra_proof::json::to_canonical_bytes;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
 
 use crate::actor::run_blocking;
-use crate::actors::inference_router::proof::{random_envelope_id, request_payload_fields};
+use crate::actors::inference_router::proof::random_bytes;
 use crate::messages::addr::Deadline;
 
 /// Number of consecutive polls that must find a peer missing before its in-progress answer is abandoned.
@@ -66,7 +67,7 @@ const SHARED_FORMS: [InferenceRequestKind; 5] = [
 ];
 
 /// Returns the models of the federation member in the router slot `slot`.
-pub(super) fn peer_models(slot: &PeerSlot) -> Vec<ModelInfo> {
+pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
     let Some(link) = slot.current_peer() else { return Vec::new() };
     let model = |model: &SharedModel| ModelInfo {
         name: model.name.clone(),
@@ -95,7 +96,7 @@ pub(super) fn peer_models(slot: &PeerSlot) -> Vec<ModelInfo> {
 /// Runs a request on the member in the peer slot, subject to the timeouts in `timeouts`. Dropping the future cancels the
 /// remote work.
 pub(super) async fn generate(
-    slot: &PeerSlot,
+    slot: &PeerRoutingEntry,
     request: &InferenceRequest,
     chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
     deadline: Deadline,
@@ -115,7 +116,8 @@ pub(super) async fn generate(
         let reason = format!("{}: requests with {field} are not sent to other nodes", link.name);
         return Err(BackendError::Unsupported { field, reason });
     }
-    let id = random_envelope_id().map_err(|error| backend_error(slot, error.to_string()))?;
+    let id =
+        random_bytes().map(EnvelopeId).map_err(|error| backend_error(slot, error.to_string()))?;
     let wait = deadline.remaining();
     let work = PeerInferenceRequest {
         envelope_id: id.to_hex(),
@@ -127,6 +129,7 @@ pub(super) async fn generate(
         // Even if the caller does not stream: nothing else distinguishes a working member from a hung one.
         is_streamed: true,
         can_continue: true,
+        salt: request.salt,
     };
     let frame = serde_json::to_vec(&work).unwrap_or_default();
     let (frame_bytes, sent_sha256) = (frame.len(), request.is_outbound.then(|| sha256_hex(&frame)));
@@ -159,46 +162,47 @@ pub(super) async fn generate(
     let end = timeout_at(deadline.instant(), answer).await.unwrap_or(Err(late));
     let PeerAnswerAccumulator { text, thoughts, producer, first_token_at: first, vectors } =
         received;
-    let is_reasoned = !thoughts.is_empty();
-    let check = |text, is_ended, producer: Option<ModelAndEngineId>, envelope| {
-        let Some(ModelAndEngineId { model, model_digest: Some(model_digest), .. }) = producer
-        else {
-            return;
-        };
-        let (peer_id, answer) = (link.peer_id.clone(), ClaimedModelOutput { text, is_ended });
-        slot.submit_for_verification(UnverifiedPeerAnswer {
-            peer_id,
-            request: request.clone(),
-            answer,
-            model,
-            model_digest,
-            envelope,
-        });
+    let submit = |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
+        if let (Some(model_digest), None) = (model_digest, answer.unsupported_reason(request)) {
+            let sampling = Sampling {
+                seed: request.sampling.seed.filter(|_| has_seed),
+                ..request.sampling.clone()
+            };
+            let (peer_id, request) =
+                (link.peer_id.clone(), InferenceRequest { sampling, ..request.clone() });
+            slot.submit_for_verification(UnverifiedPeerAnswer {
+                peer_id,
+                request,
+                answer,
+                model,
+                model_digest,
+                envelope,
+            });
+        }
     };
     let envelope = match end {
         Ok(envelope) => envelope,
         Err(error) => {
             // Otherwise a member could get arbitrary text continued and sealed by leaving before its proof.
-            if request.is_streamed && !text.is_empty() && !is_reasoned && can_spot_check(request) {
-                check(text, false, producer, Vec::new());
+            if let Some(producer) = producer.filter(|_| request.is_streamed && !text.is_empty()) {
+                let answer =
+                    ClaimedAnswer { text, reasoning: thoughts, ..ClaimedAnswer::default() };
+                // Without an envelope it is unknown whether the member's version samples as llama.cpp does.
+                submit(answer, false, (producer.model, producer.model_digest), Vec::new());
             }
             return Err(error);
         }
     };
-    let shown = request.is_streamed.then_some(text);
-    let vectors_hash = (!vectors.is_empty()).then(|| vectors_digest(&vectors).to_hex());
-    let mut asked =
-        request_payload_fields(request).map_err(|error| backend_error(slot, error.to_string()))?;
-    if let Some(producer) = producer {
-        asked["model_digest"] = producer.model_digest.into();
-        asked["thoughts_hash"] =
-            is_reasoned.then(|| domain_separated_digest(thoughts.as_bytes()).to_hex()).into();
-    }
-    let key = expected_signer(slot, &link, &envelope).await;
+    let streamed = StreamedParts {
+        text: request.is_streamed.then_some(text),
+        thoughts_hash: (!thoughts.is_empty())
+            .then(|| domain_separated_digest(thoughts.as_bytes()).to_hex()),
+        vectors_hash: (!vectors.is_empty()).then(|| vectors_digest(&vectors).to_hex()),
+        producer,
+    };
+    let (key, sent) = (expected_signer(slot, &link, &envelope).await, request.clone());
     // Parses up to 2 MiB.
-    let proven = run_blocking(move || {
-        verify_answer(&envelope, id, &key, &asked, shown.as_deref(), vectors_hash.as_deref())
-    });
+    let proven = run_blocking(move || verify_answer(&envelope, id, &key, &sent, &streamed));
     let (verified, payload, envelope) = proven.await.map_err(|reason| {
         slot.report_bad_answer(InvalidPeerAnswer {
             peer_id: link.peer_id.clone(),
@@ -210,30 +214,32 @@ pub(super) async fn generate(
         ))
     })?;
     let duration = began.elapsed();
-
-    let parent = ParentRef { id: verified.id, content_hash: *verified.content_hash.as_bytes() };
-    let mut generated = generation_result_from_payload(
-        &payload,
-        parent,
-        first.map_or(duration, |at| at - began),
+    let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
+    // A member of an earlier version has other random numbers, and must not be signed as having explicit parameters.
+    let has_standard_sampler = is_from_engine && payload.is_salted();
+    let is_sampled = !request.form.is_encoder_task();
+    let mut generated = GenerationResult {
+        reasoning: thoughts,
+        vectors,
+        sent_sha256,
+        sampling: (has_standard_sampler && is_sampled)
+            .then(|| Box::new(request.sampling.clone().with_engine_defaults())),
+        parent: Some(ParentRef {
+            id: verified.id,
+            content_hash: *verified.content_hash.as_bytes(),
+        }),
+        time_to_first_token: first.map_or(duration, |at| at - began),
         duration,
-    );
-    (generated.vectors, generated.reasoning, generated.sent_sha256) =
-        (vectors, thoughts, sent_sha256);
-    // A verifier that sees only the text cannot reproduce the reasoning before it.
-    if payload["tier"] == Tier::Edge.as_str()
-        && payload.get("thoughts_hash").is_none()
-        && can_spot_check(request)
-    {
-        let GenerationResult { text, model, model_digest, finish_reason, .. } = generated.clone();
-        // A stop string is not the model's own end of sequence.
-        let is_ended = finish_reason == FinishReason::Stop && request.stop.is_empty();
-        check(
-            text,
-            is_ended,
-            Some(ModelAndEngineId { model, model_digest, engine: None }),
-            envelope,
-        );
+        ..GenerationResult::from(&payload)
+    };
+    // These go into this node's envelope, and no gate reads them.
+    generated.converted_from.retain(|it| Digest::from_hex(it).is_ok());
+    generated.converted_from.truncate(SHARDS_MAX);
+    generated.served_model = generated.served_model.map(|it| format!("{it:.MODEL_CHARS_MAX$}"));
+    // Earlier versions stream no reasoning, without which the text cannot be checked.
+    if is_from_engine && payload.thoughts_hash.is_some() != generated.reasoning.is_empty() {
+        let model = (generated.model.clone(), generated.model_digest.clone());
+        submit(ClaimedAnswer::from(&generated), has_standard_sampler, model, envelope);
     }
     // The counts are the member's claim, and are charged to the caller.
     let prefix_bytes = request.prefix.as_ref().map_or(0, |it| it.len());
@@ -246,18 +252,13 @@ pub(super) async fn generate(
     Ok(generated)
 }
 
-/// Whether a peer's answer to this request can be spot-checked, that is, verified with this node's own copy of the
-/// model.
-fn can_spot_check(request: &InferenceRequest) -> bool {
-    matches!(request.form, InferenceRequestKind::Chat | InferenceRequestKind::Completion)
-        && request.tools.is_none()
-        && request.format.is_none()
-        && request.prefix.as_ref().is_none_or(|it| it.thoughts.is_empty())
-}
-
 /// Returns the key that must have signed the answer. A member that just changed its identity signs with the new key
 /// before others learn of it, which takes two gossip rounds, so this waits briefly for the update.
-async fn expected_signer(slot: &PeerSlot, peer: &AvailablePeer, envelope: &Value) -> PublicKey {
+async fn expected_signer(
+    slot: &PeerRoutingEntry,
+    peer: &AvailablePeer,
+    envelope: &Value,
+) -> PublicKey {
     let (began, mut key) = (Instant::now(), peer.public_key);
     while envelope["public_key"] != key.to_hex() && began.elapsed() < NEW_KEY_TIMEOUT {
         tokio::time::sleep(NEW_KEY_POLL_INTERVAL).await;
@@ -269,7 +270,7 @@ async fn expected_signer(slot: &PeerSlot, peer: &AvailablePeer, envelope: &Value
 }
 
 /// Waits until the member has been missing from its router slot for several consecutive polls.
-async fn wait_until_peer_leaves(slot: &PeerSlot) {
+async fn wait_until_peer_leaves(slot: &PeerRoutingEntry) {
     let mut looks = 0;
     while looks < VACANT_POLLS_MAX {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -289,13 +290,13 @@ fn peer_left_error(link: &AvailablePeer, reason: &dyn Display) -> BackendError {
     BackendError::PeerLeft(format!("peer {name} left in the middle of its answer: {reason}"))
 }
 
-fn timeout_error(slot: &PeerSlot, first_token: Option<Instant>) -> BackendError {
+fn timeout_error(slot: &PeerRoutingEntry, first_token: Option<Instant>) -> BackendError {
     let stage =
         if first_token.is_some() { TimeoutStage::BetweenTokens } else { TimeoutStage::FirstToken };
     BackendError::Timeout { backend: slot.name().to_owned(), stage }
 }
 
-fn backend_error(slot: &PeerSlot, reason: String) -> BackendError {
+fn backend_error(slot: &PeerRoutingEntry, reason: String) -> BackendError {
     BackendError::Failed { backend: slot.name().to_owned(), reason }
 }
 
@@ -319,7 +320,7 @@ impl PeerAnswerAccumulator {
         mut chunk: PeerInferenceChunk,
         mut frames: FrameStream,
         request: &InferenceRequest,
-        (place, link): (&PeerSlot, &AvailablePeer),
+        (place, link): (&PeerRoutingEntry, &AvailablePeer),
         chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
         timeouts: MemberTimeouts,
     ) -> Result<Value, BackendError> {
@@ -408,17 +409,26 @@ impl PeerAnswerAccumulator {
     }
 }
 
+/// The parts of an answer that a member sent before its envelope.
+#[derive(Clone, Default)]
+struct StreamedParts {
+    /// The text, if the caller was shown it.
+    text: Option<String>,
+    thoughts_hash: Option<String>,
+    vectors_hash: Option<String>,
+    /// Earlier versions send neither this nor their reasoning.
+    producer: Option<ModelAndEngineId>,
+}
+
 /// Verifies a member's envelope and returns it with its payload and bytes. It must have the random `id` chosen for this
-/// request (against replay), be signed by `key`, match the request hashes in `expected_fields`, and contain the streamed text. If
-/// `expected_fields` has the model digest and reasoning hash that the member streamed, those must be signed too.
+/// request (against replay), be signed by `key`, answer `request`, and sign what was `streamed`.
 fn verify_answer(
     envelope: &Value,
     id: EnvelopeId,
     key: &PublicKey,
-    expected_fields: &Value,
-    streamed_text: Option<&str>,
-    vectors_hash: Option<&str>,
-) -> Result<(VerifiedEnvelope, Value, Vec<u8>), String> {
+    request: &InferenceRequest,
+    streamed: &StreamedParts,
+) -> Result<(VerifiedEnvelope, AnswerPayload, Vec<u8>), String> {
     // The id proves freshness, so the member's clock need not agree with ours.
     let made = envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
     let at_ms = made.map_or_else(clock::now_ms, |it| it.as_millisecond());
@@ -435,84 +445,35 @@ fn verify_answer(
     }
     let payload =
         verified.payload.take().ok_or("the peer's envelope does not include its payload")?;
-    let is_alike = |name: &str| {
-        let (said, own) = (payload.get(name), expected_fields.get(name));
-        said.map(to_canonical_bytes) == own.map(to_canonical_bytes)
-    };
-    let asked_for = [
-        "prompt_hash",
-        "system_hash",
-        "history_hash",
-        "tools_hash",
-        "format_hash",
-        "suffix_hash",
-        "prefix_hash",
-        "form",
-    ];
-    if payload["type"] != "inference" || !asked_for.into_iter().all(is_alike) {
+    let payload = AnswerPayload::from_value(&payload)?;
+    if payload.r#type != INFERENCE || !request.is_answered_by(&payload) {
         return Err(
             "the peer's signed envelope does not match the request that was sent".to_owned()
         );
     }
-    let differs =
-        |name: &str| expected_fields.get(name).is_some_and(|streamed| payload[name] != *streamed);
-    if differs("model_digest") || differs("thoughts_hash") {
+    if streamed.producer.as_ref().is_some_and(|it| {
+        (&it.model_digest, &streamed.thoughts_hash)
+            != (&payload.model_digest, &payload.thoughts_hash)
+    }) {
         return Err("the signed model or reasoning differs from what was streamed".to_owned());
     }
-    if payload["vectors_hash"].as_str() != vectors_hash {
+    let salted = |digest: &String| {
+        if payload.is_salted() { request.salted_digest(digest) } else { digest.clone() }
+    };
+    if payload.vectors_hash != streamed.vectors_hash.as_ref().map(salted) {
         return Err("the embeddings received differ from those signed in the envelope".to_owned());
     }
-    if streamed_text.is_some_and(|shown| payload["text"] != shown) {
+    if streamed.text.is_some() && payload.text != streamed.text {
         return Err("the signed text differs from what was streamed".to_owned());
     }
     Ok((verified, payload, bytes))
 }
 
-/// Converts the verified envelope payload of a member's answer into a generation result.
-fn generation_result_from_payload(
-    payload: &Value,
-    parent: ParentRef,
-    time_to_first_token: Duration,
-    duration: Duration,
-) -> GenerationResult {
-    let text = |name: &str| payload[name].as_str().map(str::to_owned);
-    let count = |name: &str| {
-        payload[name].as_u64().and_then(|count| usize::try_from(count).ok()).unwrap_or_default()
-    };
-    let calls = payload["tool_calls"].as_array().into_iter().flatten();
-    let reasons = [FinishReason::Length, FinishReason::Timeout, FinishReason::ToolCalls];
-    let reason = reasons.into_iter().find(|it| payload["finish_reason"] == it.as_str());
-    GenerationResult {
-        reasoning_blocks: Vec::new(),
-        sent_sha256: None,
-        text: text("text").unwrap_or_default(),
-        calls: calls
-            .filter_map(|call| serde_json::from_value::<ToolCall>(call.clone()).ok())
-            .collect(),
-        reasoning: String::new(),
-        stop_sequence: None,
-        logprobs: Vec::new(),
-        vectors: Vec::new(),
-        sampling: None,
-        model: text("model").unwrap_or_default(),
-        model_digest: text("model_digest"),
-        prompt_tokens: count("prompt_tokens"),
-        cached_tokens: None,
-        completion_tokens: count("completion_tokens"),
-        is_estimated: payload["tokens_estimated"] == true,
-        engine: text("engine"),
-        finish_reason: reason.unwrap_or(FinishReason::Stop),
-        parent: Some(parent),
-        time_to_first_token,
-        duration,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use bizra_proof::digest::Digest;
     use bizra_proof::envelope::EnvelopeDraft;
     use bizra_proof::identity::{NodeKey, SignaturePurpose};
+    use bizra_proof::question::Salt;
     use serde_json::json;
 
     use super::*;
@@ -538,19 +499,26 @@ mod tests {
     #[test]
     fn only_the_members_own_proof_of_this_answer_counts() {
         let [member, other] = [1, 2].map(|byte| NodeKey::from_secret(&[byte; 32]));
-        let asked = json!({ "prompt_hash": "aa", "system_hash": null });
-        let payload = json!({
-            "type": "inference", "prompt_hash": "aa", "system_hash": null, "text": "yes",
-        });
+        let request =
+            InferenceRequest::health_check_request(None, InferenceRequestKind::Chat).unwrap();
+        let request = InferenceRequest { salt: Some(Salt([3; 16])), ..request };
+        let payload = json!({ "type": "inference", "prompt_hash": request.to_payload().prompt_hash, "text": "yes" });
         let now = clock::now_ms();
         let honest = sealed(&member, ID, now, &payload);
-        let judge = |envelope: &Value, shown| {
-            verify_answer(envelope, ID, member.public_key(), &asked, shown, None)
-                .map(|(_, payload, _)| payload)
+        let verify = |envelope: &Value, streamed: &StreamedParts| {
+            verify_answer(envelope, ID, member.public_key(), &request, streamed)
         };
-        assert_eq!(judge(&honest, Some("yes")), Ok(payload.clone()));
-        let with_vectors =
-            verify_answer(&honest, ID, member.public_key(), &asked, None, Some("aa"));
+        let judge = |envelope: &Value, shown: Option<&str>| {
+            verify(
+                envelope,
+                &StreamedParts { text: shown.map(str::to_owned), ..StreamedParts::default() },
+            )
+        };
+        assert!(judge(&honest, Some("yes")).is_ok());
+        let with_vectors = verify(
+            &honest,
+            &StreamedParts { vectors_hash: Some("aa".into()), ..StreamedParts::default() },
+        );
         assert!(with_vectors.unwrap_err().contains("embeddings received differ"));
         for skew_ms in [-3_600_000, 45_000] {
             assert!(
@@ -575,12 +543,15 @@ mod tests {
             assert!(judge(&envelope, None).is_err(), "{attack}");
         }
         assert!(judge(&honest, Some("no")).is_err(), "another text was shown");
-        for name in ["model_digest", "thoughts_hash"] {
-            let mut streamed = asked.clone();
-            streamed[name] = "aa".into();
+        for (model_digest, thoughts_hash) in [(Some("aa".into()), None), (None, Some("aa".into()))]
+        {
+            let producer = Some(ModelAndEngineId { model_digest, ..ModelAndEngineId::default() });
             assert!(
-                verify_answer(&honest, ID, member.public_key(), &streamed, None, None).is_err(),
-                "{name}"
+                verify(
+                    &honest,
+                    &StreamedParts { producer, thoughts_hash, ..StreamedParts::default() }
+                )
+                .is_err()
             );
         }
     }

@@ -9,7 +9,7 @@ use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
 use bizra_domain::ledger::{LOCAL, Usage, UsageEstimate};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 
 use crate::actors::inference_router::{
     Backend, BackendAddr, RouterService, is_node_id, map_call_error,
@@ -65,7 +65,7 @@ impl RouterService {
     pub(super) async fn build_route_plan(
         &self,
         request: &mut InferenceRequest,
-        client: ClientAddr,
+        client: ClientIdentity,
         conversation: ConversationPrefixHash,
         round_robin_counter: usize,
         deadline: Deadline,
@@ -154,7 +154,7 @@ impl RouterService {
     pub(super) async fn default_model(
         &self,
         request: &InferenceRequest,
-        client: ClientAddr,
+        client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<String, InferenceError> {
         let (backends, members) = (self.pool.backends(), self.accounts.allowed_peers(client));
@@ -199,18 +199,18 @@ impl RouterService {
         &self,
         backend: &Backend,
         request: &InferenceRequest,
-        client: ClientAddr,
+        client: ClientIdentity,
         members: Option<&[String]>,
     ) -> bool {
         backend.addr.is_allowed(request, self.pool.rules(), members)
             && !(request.is_from_peer && backend.tier == Tier::Pool)
-            && (backend.is_shared || !matches!(client, ClientAddr::Member(_)))
+            && (backend.is_shared || !matches!(client, ClientIdentity::Member(_)))
     }
 
     /// Loads or unloads a model on the first backend that has it, and returns its listed name.
     pub(super) async fn load_or_unload_model(
         &self,
-        client: ClientAddr,
+        client: ClientIdentity,
         model: Option<String>,
         keep_alive: Option<KeepAlive>,
         deadline: Deadline,
@@ -237,7 +237,7 @@ impl RouterService {
         self.accounts
             .reserve_token_budget(client, demand)
             .await?
-            .create_bill(LOCAL, &found.name, Usage::default())
+            .create_usage_charge(LOCAL, &found.name, Usage::default())
             .mark_charge_persisted();
         let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
         let outcome = match backend.map(|it| &it.addr) {
@@ -356,7 +356,7 @@ impl RouterService {
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         let conversation = ConversationPrefixHash::from_request(&request);
         let plan = self
-            .build_route_plan(&mut request, ClientAddr::V4(0), conversation, 0, deadline)
+            .build_route_plan(&mut request, ClientIdentity::V4(0), conversation, 0, deadline)
             .await?;
         let works = |index: usize| {
             // The edge backend has one default model; a server chooses among those that work.

@@ -17,7 +17,7 @@ use bizra_domain::inference::work_share::RecentRequestsByBackend;
 use bizra_domain::inference::{
     BackendError, BackendHealthSignal, GenerationResult, admission, breaker,
 };
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -272,7 +272,7 @@ impl BackendPool {
     fn try_acquire(
         &self,
         index: usize,
-        client: ClientAddr,
+        client: ClientIdentity,
         breaker: BreakerSelector<'_>,
         deadline: Deadline,
     ) -> Result<BackendPermit, AdmissionRejection> {
@@ -316,7 +316,7 @@ impl BackendPool {
     }
 
     /// Returns the estimated queueing time on the backend.
-    fn estimated_wait(&self, index: usize, client: ClientAddr) -> Option<Duration> {
+    fn estimated_wait(&self, index: usize, client: ClientIdentity) -> Option<Duration> {
         self.state().backends[index].admission.estimated_wait(client)
     }
 
@@ -428,7 +428,7 @@ struct BackendPermit {
     /// Duration of the call, if it succeeded.
     duration: Option<Duration>,
     /// Client that holds the concurrency slot, its priority, and the time at which it got the slot.
-    holder: Option<(ClientAddr, u8, Instant)>,
+    holder: Option<(ClientIdentity, u8, Instant)>,
 }
 
 impl Drop for BackendPermit {

@@ -9,7 +9,7 @@ use bizra_domain::gossip::wire::{COPY_PROTOCOL, ModelCopyChunk, ModelCopyRequest
 use bizra_domain::model_store::index::{ModelRecord, sanitize_text};
 use bizra_domain::model_store::{ModelName, Sha256};
 use bizra_p2p::FrameStream;
-use bizra_p2p::link::{AvailablePeer, PeerSlot};
+use bizra_p2p::link::{AvailablePeer, PeerRoutingEntry};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::time::timeout;
@@ -19,11 +19,11 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connections to the federation members from which models can be copied.
 #[derive(Debug)]
-pub(super) struct ModelSourcePeers(pub(super) Vec<PeerSlot>);
+pub(super) struct ModelSourcePeers(pub(super) Vec<PeerRoutingEntry>);
 
 impl ModelSourcePeers {
     fn connected_peer_links(&self) -> Vec<Arc<AvailablePeer>> {
-        self.0.iter().filter_map(PeerSlot::current_peer).collect()
+        self.0.iter().filter_map(PeerRoutingEntry::current_peer).collect()
     }
 }
 

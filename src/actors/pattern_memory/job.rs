@@ -15,7 +15,10 @@ use crate::metrics::PatternMeter;
 pub(super) enum PatternWriteJob {
     /// Stores each text as a new pattern or merges it into a similar one. A failure of one text does not affect the
     /// others.
-    Learn { lessons: Vec<PatternDraft>, reply: Reply<Result<LessonOutcomes, PatternMemoryError>> },
+    Learn {
+        lessons: Vec<PatternDraft>,
+        reply: Reply<Result<PatternLearnResults, PatternMemoryError>>,
+    },
     /// Changes one pattern.
     Change {
         id: PatternId,
@@ -27,7 +30,7 @@ pub(super) enum PatternWriteJob {
 }
 
 /// Result of learning each text in a batch.
-type LessonOutcomes = Vec<Result<PatternLearnResult, PatternError>>;
+type PatternLearnResults = Vec<Result<PatternLearnResult, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
 #[derive(Clone, Debug)]
@@ -42,7 +45,7 @@ pub(super) enum PatternChange {
 /// Result of a write to pattern memory that has been applied in memory but not yet persisted.
 #[derive(Debug)]
 pub(super) enum PatternJobOutcome {
-    Learned(LessonOutcomes),
+    Learned(PatternLearnResults),
     Changed(Result<PatternChangeResult, PatternError>),
     Noted,
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 
 /// Per-client accounting of the bytes of large bodies in flight. Small bodies are bounded by the request limit and are
 /// not counted, so large ones cannot starve them.
@@ -11,7 +11,7 @@ use bizra_domain::rate::ClientAddr;
 pub(in crate::http) struct BodyBudget {
     bytes_max: usize,
     /// Reserved bytes by client. Clients with none have no entry.
-    held: Mutex<HashMap<ClientAddr, usize>>,
+    held: Mutex<HashMap<ClientIdentity, usize>>,
 }
 
 impl BodyBudget {
@@ -21,11 +21,11 @@ impl BodyBudget {
 
     /// Creates a reservation of zero bytes in the shared memory budget for a request body from `client`. It grows as
     /// the body is read.
-    pub(in crate::http) fn permit(self: &Arc<Self>, client: ClientAddr) -> BodyPermit {
+    pub(in crate::http) fn permit(self: &Arc<Self>, client: ClientIdentity) -> BodyPermit {
         BodyPermit { budget: Arc::clone(self), client, bytes: 0 }
     }
 
-    fn lock_reservations(&self) -> MutexGuard<'_, HashMap<ClientAddr, usize>> {
+    fn lock_reservations(&self) -> MutexGuard<'_, HashMap<ClientIdentity, usize>> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -34,7 +34,7 @@ impl BodyBudget {
 #[derive(Debug)]
 pub(in crate::http) struct BodyPermit {
     budget: Arc<BodyBudget>,
-    client: ClientAddr,
+    client: ClientIdentity,
     bytes: usize,
 }
 

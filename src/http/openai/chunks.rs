@@ -33,7 +33,7 @@ struct FinalChunkWithProof {
 
 /// Encodes an answer as OpenAI completion chunks or as a single response.
 #[derive(Debug)]
-pub(super) struct ChunkEncoder {
+pub(in crate::http) struct ChunkEncoder {
     endpoint: CompletionEndpoint,
     id: String,
     created_s: u64,

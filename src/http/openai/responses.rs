@@ -158,6 +158,15 @@ pub(in crate::http) async fn create(
     generation.generate_response(asked, encoder).await
 }
 
+/// Parses a request body without serving it.
+pub(in crate::http) fn parse_request(
+    body: &Value,
+    documents: &ExtractedPdfTexts,
+) -> Result<ParsedRequest, ApiError> {
+    let common = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
+    Ok(deserialize_value::<ResponsesRequest>(body)?.into_request(common, documents)?.0)
+}
+
 impl ResponsesRequest {
     fn into_request(
         self,

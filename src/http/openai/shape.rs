@@ -1,24 +1,23 @@
 //! OpenAI response types, with the signed envelope that proves the answer in the vendor field `bizra`.
 
-use bizra_domain::inference::FinishReason;
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
-use bizra_gates::gate::{GateCheckReceipt, GateVerdict};
+use bizra_domain::inference::{FinishReason, is_direct_answer};
 use bizra_os::clock;
+use bizra_proof::answer::AttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
+use bizra_proof::question::Salt;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::http::generation::FinishedAnswer;
 use crate::http::history::{Substitution, SubstitutionAction};
-use crate::http::inference::{AttemptSummary, GeneratedAnswer};
+use crate::http::inference::{GateScores, GeneratedAnswer};
 use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::tools::OpenAiToolCall;
-use crate::http::openapi::forms::{
-    AnyJson, EnvelopeIdText, FinishReasonName, RequestIdText, TierName,
-};
+use crate::http::openapi::forms::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
 use crate::http::openapi::shapes::EnvelopeSchema;
 use crate::http::preferences::AppliedPreferences;
 
@@ -192,22 +191,27 @@ pub(in crate::http) struct PromptTokens {
     cached_tokens: usize,
 }
 
-/// Routing details, timings and the signed envelope of an answer.
+/// Routing details, timings and the signed envelope of an answer. Fields that are null, false or empty are absent.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiProof)]
 pub(in crate::http) struct OpenAiProof {
-    /// Id of the request.
-    #[schema(value_type = RequestIdText)]
-    request_id: String,
     /// Tier of the backend that ran the model: `edge`, `local` or `pool`.
     #[schema(value_type = TierName)]
     tier: &'static str,
-    /// Requested tier; null if none was requested.
-    #[schema(value_type = Option<TierName>, required)]
+    /// Requested tier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<TierName>)]
     requested_tier: Option<&'static str>,
     /// Whether a lower tier than the requested one served the request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
     degraded: bool,
-    /// The backends that were tried, in order.
+    /// Name with which a model server replied, if it is not the response's `model`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    served_model: Option<String>,
+    /// The backends that were tried, in order; absent if the node's own engine answered at once.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
     attempts: Vec<AttemptSummary>,
     /// Total duration, in milliseconds.
     #[schema(minimum = 0)]
@@ -219,17 +223,23 @@ pub(in crate::http) struct OpenAiProof {
     #[schema(minimum = 0)]
     tokens_per_second: f64,
     /// Whether the token counts are estimates.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
     tokens_estimated: bool,
-    /// Preferences added to the system prompt; null unless requested.
-    #[schema(required)]
+    /// Preferences added to the system prompt, if requested.
+    #[serde(skip_serializing_if = "Option::is_none")]
     preferences: Option<AppliedPreferences>,
     /// Request content that was replaced or omitted before it reached the model; absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     substitutions: Vec<Substitution>,
-    /// Summary of the gates' (guardrail checks') verdicts. The envelope has the full results.
-    #[schema(value_type = AnyJson)]
-    gates: Value,
+    /// Unsigned scores of the gates that failed and of the moderation model, by checked part and gate.
+    #[serde(skip_serializing_if = "GateScores::is_empty")]
+    #[schema(value_type = AnyJson, required = false)]
+    scores: GateScores,
+    /// Salt of the envelope's `prompt_hash`. Whoever has it can confirm a guess of the question.
+    #[schema(value_type = Salt)]
+    salt: Option<Salt>,
     /// Id of the envelope, as in the header `x-bizra-envelope`.
     #[schema(value_type = EnvelopeIdText)]
     envelope_id: String,
@@ -262,7 +272,7 @@ pub(in crate::http) struct CompletionResponseFields {
 impl From<FinishedAnswer> for CompletionResponseFields {
     fn from(mut finished: FinishedAnswer) -> Self {
         let id = finished.answer.envelope.head.id;
-        let gates = gate_summary(&finished.answer.receipts);
+        let is_direct = is_direct_answer(finished.answer.tier, &finished.answer.attempts);
         let generated = &mut finished.answer.generated;
         let fingerprint = generated.model_digest.clone();
         let (calls, cached_tokens) =
@@ -296,36 +306,24 @@ impl From<FinishedAnswer> for CompletionResponseFields {
             cached_tokens,
             completion_tokens: answer.completion_tokens,
             proof: OpenAiProof {
-                request_id: answer.request_id,
+                served_model: answer.served_model,
                 tier: answer.tier,
                 requested_tier: answer.requested_tier,
                 degraded: answer.degraded,
-                attempts: answer.attempts,
+                attempts: if is_direct { Vec::new() } else { answer.attempts },
                 duration_ms: answer.duration_ms,
                 ttft_ms: answer.ttft_ms,
                 tokens_per_second: answer.tokens_per_second,
                 tokens_estimated: answer.tokens_estimated,
                 preferences: answer.preferences,
                 substitutions: substitutions.0,
-                gates,
+                scores: answer.scores,
+                salt: answer.salt,
                 envelope_id: id.to_string(),
                 envelope: answer.envelope,
             },
         }
     }
-}
-
-/// Summarizes each gate receipt (the recorded guardrail results for a prompt or answer) as pass/fail and scores.
-fn gate_summary(receipts: &[(&'static str, GateCheckReceipt)]) -> Value {
-    let score = |it: &GateVerdict| (it.gate.as_str(), json!(it.score));
-    let short = |(content, receipt): &(&'static str, GateCheckReceipt)| {
-        let scores = receipt.verdicts().iter().map(score).collect();
-        (
-            *content,
-            Value::from_iter([("passed", Value::Bool(receipt.passed())), ("scores", scores)]),
-        )
-    };
-    receipts.iter().map(short).collect()
 }
 
 impl From<&CompletionResponseFields> for OpenAiUsage {

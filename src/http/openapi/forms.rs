@@ -271,9 +271,9 @@ impl ToSchema for UnverifiedEnvelopeJson {
 
 /// One stop sequence or a list of them. Empty strings are ignored.
 #[derive(Debug)]
-pub(in crate::http) enum StopTexts {}
+pub(in crate::http) enum StopSequencesSchema {}
 
-impl PartialSchema for StopTexts {
+impl PartialSchema for StopSequencesSchema {
     fn schema() -> RefOr<Schema> {
         let one = || string_schema().max_length(Some(STOP_CHARS_MAX));
         AnyOfBuilder::new()
@@ -285,7 +285,7 @@ impl PartialSchema for StopTexts {
     }
 }
 
-impl ToSchema for StopTexts {
+impl ToSchema for StopSequencesSchema {
     fn name() -> Cow<'static, str> {
         Cow::Borrowed("StopTexts")
     }

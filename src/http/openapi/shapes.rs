@@ -2,7 +2,10 @@
 //! live node against them.
 #![expect(dead_code, reason = "schema-only types for JSON that is built elsewhere")]
 
+use std::collections::BTreeMap;
+
 use bizra_gates::constitution::document::Enforcement;
+use bizra_gates::gate::GateSummary;
 use bizra_gates::profile::{Gate, GateProfile};
 use bizra_gates::score::{Score, ScoreSource};
 use bizra_proof::envelope::TTL_S_MAX;
@@ -145,13 +148,13 @@ pub(in crate::http) struct EnvelopeSchema {
     /// Digest of the constitution (the gate policy file) in force when the envelope was signed.
     #[schema(value_type = DigestHex)]
     constitution: String,
-    /// Results of the gates (guardrail checks) for the prompt and answer; null if no gates ran.
+    /// Results of the gates (guardrail checks) by checked part, such as `input` and `output`; null if no gates ran.
     #[schema(required)]
-    gates: Option<Receipts>,
+    gates: Option<BTreeMap<String, SignedGateResults>>,
     /// Signature over the canonical form of all fields except `payload` and `signature`.
     #[schema(value_type = SignatureHex)]
     signature: String,
-    /// Content that the envelope signs, such as a generated answer.
+    /// Content that the envelope signs. For an answer or a refusal, its schema is `AnswerPayload`.
     #[schema(value_type = AnyJson)]
     payload: serde_json::Value,
 }
@@ -171,19 +174,15 @@ pub(in crate::http) struct ParentSchema {
     content_hash: String,
 }
 
-/// Gate receipts (recorded results of the guardrail checks) for each part of a request and for its answer.
+/// Results of the gates for one part of a request or an answer.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({ "input": null, "system": null, "output": null })))]
-pub(in crate::http) struct Receipts {
-    /// Results of the gates that checked the prompt.
-    input: Option<ReceiptSchema>,
-    /// Results of the gates that checked the system prompt.
-    system: Option<ReceiptSchema>,
-    /// Results of the gates that checked the conversation history; absent if there was none.
-    #[schema(required = false)]
-    history: Option<ReceiptSchema>,
-    /// Results of the gates that checked the answer.
-    output: Option<ReceiptSchema>,
+#[serde(untagged)]
+#[schema(examples(json!({ "passed": ["schema", "harm"] })))]
+pub(in crate::http) enum SignedGateResults {
+    /// For an answer.
+    Summary(GateSummary),
+    /// For a refusal, and for answers of earlier versions.
+    Receipt(Option<ReceiptSchema>),
 }
 
 /// Gate receipt: the results of all guardrail checks on one piece of content, as recorded in a signed envelope.
@@ -292,13 +291,14 @@ pub(in crate::http) struct VerificationReportSchema {
     #[schema(required)]
     error: Option<String>,
     /// The checks in order, up to the first that failed.
-    checks: Vec<ReportCheck>,
+    checks: Vec<VerificationCheckResult>,
 }
 
 /// Result of one check of an envelope's verification, such as its signature or expiry.
 #[derive(Debug, ToSchema)]
 #[schema(examples(json!({ "check": "signature", "passed": true, "detail": null })))]
-pub(in crate::http) struct ReportCheck {
+#[schema(as = ReportCheck)]
+pub(in crate::http) struct VerificationCheckResult {
     /// Name of the check.
     check: String,
     /// Whether the check passed.

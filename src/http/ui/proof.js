@@ -11,12 +11,17 @@ export async function check(envelope, text) {
   return { ...report, valid: false, error: "The text on this page is not the one that was signed." };
 }
 
-/** Downloads the envelope as a file, which `bizra envelope verify` checks without a node. */
-export function save(envelope) {
-  const file = new Blob([JSON.stringify(envelope, null, 2)], { type: "application/json" });
+/**
+ * Downloads an answer as a bundle, which `bizra envelope verify` checks without a node. `response` is the node's
+ * `bizra` field or just `{ envelope }`; with `request`, the bundle has the question.
+ */
+export async function save(response, request) {
+  const { id } = response.envelope;
+  const exported = await act("POST", `/api/v1/pci/envelope/${id}/bundle`, { response, request });
+  const file = new Blob([JSON.stringify(await exported.json(), null, 2)], { type: "application/json" });
   const link = document.createElement("a");
   link.href = URL.createObjectURL(file);
-  link.download = `${envelope.id}.json`;
+  link.download = `${id}.json`;
   link.click();
   URL.revokeObjectURL(link.href);
 }
@@ -28,23 +33,18 @@ export const show = (envelope, text) => shown.set({ envelope, text });
 
 const CONTENTS = { input: "Question", output: "Answer", system: "Instructions", history: "Earlier messages", calls: "Tool calls" };
 
-/** Returns the color and label of a gate verdict. An advisory failure is only noted in the proof. */
-function verdict({ passed, score, enforcement }) {
-  if (passed) return ["good", "passed"];
-  if (enforcement === "strict") return ["bad", "refused"];
-  return score == null ? ["", "not measured"] : ["warn", "noted"];
+/** Lists the `[gate, hasPassed]` pairs of a summary, or of the full receipt that refusals and old envelopes have. */
+function verdicts({ gates, passed, failed = [] }) {
+  if (gates) return gates.filter((it) => it.passed || it.code).map((it) => [it.gate, it.passed]);
+  return [...passed.map((gate) => [gate, true]), ...failed.map((gate) => [gate, false])];
 }
 
 const Receipt = ({ content, receipt }) => html`<tbody>
-  <tr><th colspan="3" scope="rowgroup">${CONTENTS[content] ?? content}</th></tr>
-  ${receipt.gates.map((gate) => {
-    const [state, word] = verdict(gate);
-    return html`<tr>
-      <td>${gate.gate}</td>
-      <td><${Dot} state=${state} />${word}</td>
-      <td>${gate.score != null && `${gate.score}, limit ${gate.threshold}`}</td>
-    </tr>`;
-  })}
+  <tr><th colspan="2" scope="rowgroup">${CONTENTS[content] ?? content}</th></tr>
+  ${verdicts(receipt).map(([gate, hasPassed]) => html`<tr>
+    <td>${gate}</td>
+    <td><${Dot} state=${hasPassed ? "good" : "warn"} />${hasPassed ? "passed" : "not met"}</td>
+  </tr>`)}
 </tbody>`;
 
 function Proof({ envelope, text }) {
@@ -62,22 +62,26 @@ function Proof({ envelope, text }) {
       ["Issued", [new Date(envelope.timestamp).toLocaleString(), age].filter(Boolean).join(", ")],
       ["Signed by", html`<code>${envelope.sender}</code>`],
       ["Model", envelope.payload?.model],
+      ["Served as", envelope.payload?.served_model],
       ["Text", envelope.payload?.text],
     ]} />
     ${gates.length > 0 && html`<table>${gates.map(([content, receipt]) => html`<${Receipt} content=${content} receipt=${receipt} />`)}</table>`}
-    <p class="quiet">Anybody can check the saved file, without this node: <a href="/verify" target="_blank">in a browser</a>, or with <code>bizra envelope verify FILE</code></p>`;
+    <p class="quiet">A proof does not show that the answer is true. Anybody can check the saved file, without this node: <a href="/verify" target="_blank">in a browser</a>, or with <code>bizra envelope verify FILE</code></p>`;
 }
 
 export function ProofDialog() {
   const open = shown.use();
   const dialog = useRef();
+  const [error, setError] = useState(null);
   useEffect(() => {
+    setError(null);
     if (open) dialog.current.showModal();
   }, [open]);
   return html`<dialog ref=${dialog} onClose=${() => shown.set(null)} aria-label="Proof">
     ${open && html`<${Proof} ...${open} />
+      <${Problem} error=${error} />
       <form method="dialog" class="actions">
-        <button type="button" onClick=${() => save(open.envelope)}>Save</button>
+        <button type="button" onClick=${() => save({ envelope: open.envelope }).catch(setError)}>Save without the question</button>
         <button class="main">Close</button>
       </form>`}
   </dialog>`;

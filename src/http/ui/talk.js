@@ -2,7 +2,7 @@
 import { Component, html, useRef, useState } from "./preact.js";
 import { NodeError, act, events, shared, useNode } from "./node.js";
 import { check, save, show } from "./proof.js";
-import { Dot, Facts, span } from "./words.js";
+import { Dot, Facts, Problem, span } from "./words.js";
 
 /**
  * The conversation, oldest first: `{ role, text }`. A user message may have `pictures`. An answer has its `proof` and a verification `report` once
@@ -52,15 +52,20 @@ function keep() {
   }
 }
 
-/** Requests an answer to the conversation and streams it into the page. */
-async function answer() {
-  const all = said.get();
+/** Converts the messages `all` to those of a chat request. */
+function requestMessages(all) {
   // A rejected message would be rejected again as part of the next request's history.
   const isOfUse = ({ text, error }, at) => text && !error && !all[at + 1]?.error;
   const part = (url) => ({ type: "image_url", image_url: { url } });
-  const messages = all.filter(isOfUse).map(({ role, text, pictures }) => (
+  return all.filter(isOfUse).map(({ role, text, pictures }) => (
     { role, content: pictures?.length ? [{ type: "text", text }, ...pictures.map(part)] : text }
   ));
+}
+
+/** Requests an answer to the conversation and streams it into the page. */
+async function answer() {
+  const all = said.get();
+  const messages = requestMessages(all);
   const control = new AbortController();
   running.set(control);
   said.set([...all, { role: "assistant", text: "", isRunning: true }]);
@@ -71,6 +76,8 @@ async function answer() {
       if (chunk.error) throw new NodeError(response.status, chunk);
       const text = chunk.choices[0]?.delta.content;
       if (text) change({ text: said.get().at(-1).text + text });
+      const reasoning = chunk.choices[0]?.delta.reasoning_content;
+      if (reasoning) change({ reasoning: (said.get().at(-1).reasoning ?? "") + reasoning });
       if (chunk.bizra) change({ proof: chunk.bizra });
     }
     const { text, proof } = said.get().at(-1);
@@ -113,17 +120,15 @@ const Prose = ({ text }) => text.split(/^```.*\n?/m).map((part, at) => {
   return part.split(/\n{2,}/).filter((it) => it.trim()).map((it) => html`<p>${spans(it.trim())}</p>`);
 });
 
-const NAMES = { input: "question", output: "answer", system: "instructions", history: "earlier messages" };
-
-/** Renders whether each part of the exchange passed the gates. */
-function judged(gates) {
-  const judged = Object.entries(gates).filter(([, receipt]) => receipt);
-  return judged.map(([content, { passed }]) => html`<span>${NAMES[content] ?? content} ${passed ? "passed" : "refused"}</span>`);
-}
-
 function Proof({ message }) {
   const { proof, report } = message;
-  const { payload } = proof.envelope;
+  const { payload, gates } = proof.envelope;
+  const [error, setError] = useState(null);
+  const saveBundle = () => {
+    const messages = requestMessages(said.get().slice(0, said.get().indexOf(message)));
+    const { envelope, salt } = proof;
+    save({ envelope, salt, reasoning: message.reasoning }, { messages }).then(() => setError(null), setError);
+  };
   const [state, words] = report == null ? ["", "Checking the proof"] : report.valid ? ["good", "Valid proof"] : ["bad", "Not valid"];
   // Expanded next to the answer on wide screens, collapsed below it on narrow ones.
   const isWide = matchMedia("(min-width: 64rem)").matches;
@@ -132,12 +137,14 @@ function Proof({ message }) {
     ${report?.error && html`<p class="problem">${report.error}</p>`}
     <${Facts} of=${[
       ["Model", payload.model],
-      ["Engine", payload.engine ?? proof.attempts.at(-1)?.backend],
-      ["Gates", judged(proof.gates)],
+      ["Served as", payload.served_model],
+      ["Engine", payload.engine ?? proof.attempts?.at(-1)?.backend],
+      ["Gates passed", gates.output?.passed.join?.(", ")],
       ["Speed", `${proof.tokens_per_second.toFixed(0)} tokens/s, ${span(proof.duration_ms / 1000)}`],
     ]} />
+    <${Problem} error=${error} />
     <p class="actions">
-      <button onClick=${() => save(proof.envelope)}>Save</button>
+      <button onClick=${saveBundle}>Save</button>
       <button onClick=${() => show(proof.envelope, message.text)}>Check</button>
     </p>
   </details>`;

@@ -3,7 +3,7 @@
 use axum::Router;
 use axum::body::Body;
 use axum::response::Response;
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, FORWARDED, HOST, HeaderName, ORIGIN, VIA};
 use hyper::{HeaderMap, Request};
 use tower::ServiceExt;
@@ -48,7 +48,7 @@ impl SocketClient {
     }
 
     /// Resolves the handshake credentials again; `None` if the API key is no longer valid.
-    pub(super) fn reauthenticate(&self, app: &AppState) -> Option<ClientAddr> {
+    pub(super) fn reauthenticate(&self, app: &AppState) -> Option<ClientIdentity> {
         app.identify_client(Some(self.peer), &self.headers).ok()
     }
 

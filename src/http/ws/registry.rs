@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 
 use crate::http::error::ApiError;
 use crate::http::limits::WebSocketLimits;
@@ -27,7 +27,7 @@ struct SocketCounts {
 #[derive(Debug)]
 pub(super) struct WebSocketConnectionPermit {
     registry: Arc<SocketRegistry>,
-    client: ClientAddr,
+    client: ClientIdentity,
 }
 
 impl SocketRegistry {
@@ -50,7 +50,7 @@ impl SocketRegistry {
         self: &Arc<Self>,
         address: IpAddr,
     ) -> Result<WebSocketConnectionPermit, ApiError> {
-        let client = ClientAddr::from(address);
+        let client = ClientIdentity::from(address);
         let mut inside = self.lock_counts();
         if inside.total >= self.max {
             let error = format!("too many open sockets (limit {})", self.max);

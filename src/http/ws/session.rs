@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use futures_util::future::select_all;
 use hyper::StatusCode;
@@ -36,7 +36,7 @@ pub(super) struct SocketSession {
     subscriptions: Vec<TopicSubscription>,
     connection: UpgradedConnection,
     /// The client at the time of the handshake. The socket closes when its credentials are revoked.
-    caller: ClientAddr,
+    caller: ClientIdentity,
     /// Whether the node is shutting down: in-flight calls may finish, and new ones are rejected.
     is_draining: bool,
     /// Time of the last frame received from the client.
@@ -51,7 +51,7 @@ impl SocketSession {
         transport: SocketTransport,
         in_flight: InFlightCalls,
         connection: UpgradedConnection,
-        caller: ClientAddr,
+        caller: ClientIdentity,
     ) -> Self {
         let (heard, pinged) = (Instant::now(), Instant::now());
         let (followed, is_draining) = (Vec::new(), false);
@@ -263,8 +263,8 @@ impl SocketSession {
         }
         // Events describe other callers' requests.
         match self.caller {
-            ClientAddr::Key(_) => return Err(api_key_not_allowed_error()),
-            ClientAddr::Anonymous if topic == Topic::Envelopes => {
+            ClientIdentity::Key(_) => return Err(api_key_not_allowed_error()),
+            ClientIdentity::Anonymous if topic == Topic::Envelopes => {
                 let error = "subscribing to this topic requires the node's token, because it covers every user's envelopes";
                 return Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
             }

@@ -74,19 +74,13 @@ fn timeless(mut answer: Value) -> Value {
 
 fn bizra() -> Value {
     json!({
-        "request_id": "mine",
         "tier": "Edge",
         "requested_tier": "Local",
         "degraded": true,
-        "attempts": [],
         "duration_ms": 3.0,
         "ttft_ms": 1.0,
         "tokens_per_second": 1500.0,
-        "tokens_estimated": false,
-        "preferences": null,
-        "gates": { "input": {
-            "passed": true, "scores": { "schema": null, "harm": 0.0, "ihsan": null, "snr": null },
-        } },
+        "salt": "02".repeat(16),
         "envelope_id": format!("pci_{}", "01".repeat(16)),
         "envelope": envelope(),
     })

@@ -1,7 +1,6 @@
 //! Tests of preferences over HTTP on a live node: learning, listing, forgetting, and applying them to prompts.
 
 use bizra_omega::node::Node;
-use bizra_proof::digest::domain_separated_digest;
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
@@ -52,8 +51,11 @@ impl PreferencesFixture {
     }
 }
 
-fn hash(text: &str) -> Value {
-    domain_separated_digest(text.as_bytes()).to_hex().into()
+#[track_caller]
+fn assert_signs_system(proof: &Value, system: &Value) {
+    let messages =
+        json!([{ "role": "system", "text": system }, { "role": "user", "text": "Once" }]);
+    live::assert_signs_question(proof, &json!({ "messages": messages }));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -122,24 +124,27 @@ async fn preferences_reach_the_model_and_the_proof_covers_them() {
     });
     let answer = house.served("/inference/generate", &request).await;
     let payload = &answer["envelope"]["payload"];
-    assert_eq!(payload["system_hash"], hash(shown["system"].as_str().unwrap()));
+    assert_signs_system(&answer, &shown["system"]);
     assert_eq!(answer["preferences"]["text"], shown["text"]);
     assert_eq!(answer["preferences"]["applied"], shown["applied"]);
     assert_eq!(answer["preferences"]["subject"], "ann");
     // The preference text went through the gates.
-    assert_eq!(answer["envelope"]["gates"]["system"]["input_hash"], payload["system_hash"]);
+    assert!(answer["envelope"]["gates"]["system"]["passed"].is_array(), "{answer}");
     assert!(!payload.to_string().contains("formal"), "a proof names it and does not say it");
     let verified = house.served("/pci/envelope/verify", &answer["envelope"]).await;
     assert_eq!(verified["valid"], true);
 
     request["system"] = Value::Null;
     let answer = house.served("/inference/generate", &request).await;
-    assert_eq!(answer["envelope"]["payload"]["system_hash"], hash(text), "alone");
+    assert_signs_system(&answer, &shown["text"]);
 
     // Nothing is added for an unknown subject, or for a request that names no subject.
     request["preferences_of"] = json!("nobody");
     let answer = house.served("/inference/generate", &request).await;
-    assert_eq!(answer["envelope"]["payload"]["system_hash"], Value::Null);
+    live::assert_signs_question(
+        &answer,
+        &json!({ "messages": [{ "role": "user", "text": "Once" }] }),
+    );
     assert_eq!(
         (&answer["preferences"]["text"], &answer["preferences"]["applied"]),
         (&Value::Null, &json!([]))
@@ -154,7 +159,6 @@ async fn preferences_apply_to_streams_and_openai_clients() {
     let house = house().await;
     house.ann().await;
     let shown = house.served("/preferences/apply", &json!({ "subject": "ann" })).await;
-    let system_hash = hash(shown["system"].as_str().unwrap());
 
     let stream =
         json!({ "prompt": "Once", "preferences_of": "ann", "max_tokens": 2, "stream": true });
@@ -162,7 +166,7 @@ async fn preferences_apply_to_streams_and_openai_clients() {
     let done = events.as_str().unwrap().split("event: done\ndata: ").nth(1).unwrap();
     let done: Value = serde_json::from_str(done.lines().next().unwrap()).unwrap();
     assert_eq!((status, &done["preferences"]["text"]), (200, &shown["text"]));
-    assert_eq!(done["envelope"]["payload"]["system_hash"], system_hash);
+    assert_signs_system(&done, &shown["system"]);
 
     let openai = async |path: &str, body: Value| {
         let url = format!("http://{}/v1/{path}", house.node.address());
@@ -178,11 +182,13 @@ async fn preferences_apply_to_streams_and_openai_clients() {
     assert_eq!(status, 200, "{answer}");
     let answer: Value = serde_json::from_str(&answer).unwrap();
     assert_eq!(answer["bizra"]["preferences"]["text"], shown["text"]);
-    assert_eq!(answer["bizra"]["envelope"]["payload"]["system_hash"], system_hash);
+    assert_signs_system(&answer["bizra"], &shown["system"]);
     let mut streamed = chat;
     streamed["stream"] = json!(true);
     let (_, chunks) = openai("chat/completions", streamed).await;
-    assert!(chunks.contains("\"left_out\":0") && chunks.contains(system_hash.as_str().unwrap()));
+    let last = chunks.lines().rfind(|it| it.starts_with("data: {")).unwrap();
+    let last: Value = serde_json::from_str(&last["data: ".len()..]).unwrap();
+    assert_signs_system(&last["bizra"], &shown["system"]);
     let bare = json!({ "prompt": "Once", "max_tokens": 2, "bizra": { "preferences_of": "ann" } });
     let (status, refused) = openai("completions", bare).await;
     assert!(status == 400 && refused.contains("bizra.preferences_of"), "{refused}");

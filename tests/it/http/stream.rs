@@ -8,7 +8,7 @@ use axum::http::{Method, header};
 use bizra_config::AuthMode;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::{
-    AnswerChunk, FinishReason, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
+    AnswerChunk, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
 };
 use bizra_gates::constitution::Constitution;
 use bizra_gates::gate;
@@ -200,29 +200,19 @@ fn answer(request_id: String) -> SealedAnswer {
         attempts: vec![],
         queued: Duration::ZERO,
         generated: GenerationResult {
-            reasoning_blocks: Vec::new(),
-            sent_sha256: None,
-            calls: Vec::new(),
-            logprobs: Vec::new(),
-            vectors: Vec::new(),
-            sampling: None,
-            reasoning: String::new(),
-            stop_sequence: None,
-            cached_tokens: None,
             text: "one \u{6f22}\n\ndata: three".into(),
             model: "scripted".into(),
             model_digest: Some("blake3:00".into()),
             prompt_tokens: 1,
             completion_tokens: 3,
-            is_estimated: false,
-            engine: None,
-            finish_reason: FinishReason::Stop,
-            parent: None,
             time_to_first_token: Duration::from_millis(1),
             duration: Duration::from_millis(2),
+
+            ..GenerationResult::default()
         },
         elapsed: Duration::from_millis(3),
         envelope: unsigned_envelope(EnvelopeId([1; 16]), envelope()),
+        salt: Some(bizra_proof::question::Salt([2; 16])),
         receipts: vec![("input", receipt)],
     }
 }

@@ -316,3 +316,13 @@ pub(crate) fn exit_and_output(output: std::process::Output) -> (i32, String, Str
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
+
+/// Asserts that the envelope in `proof` signs the hash of `question` with the salt beside it.
+#[track_caller]
+pub(crate) fn assert_signs_question(proof: &Value, question: &Value) {
+    let salt = bizra_proof::question::Salt::from_hex(proof["salt"].as_str().unwrap()).unwrap();
+    let canonical =
+        String::from_utf8(bizra_proof::json::to_canonical_bytes(question).unwrap()).unwrap();
+    let expected = format!("sha256:{}", salt.hash(&canonical));
+    assert_eq!(proof["envelope"]["payload"]["prompt_hash"], expected, "{question}");
+}

@@ -7,6 +7,7 @@ use std::path::Path;
 use bizra_backends::models::ModelStore;
 use bizra_config::{Config, Engine, ModelSettings};
 use bizra_omega::node::{self, Node};
+use bizra_proof::digest::sha256_hex;
 use candle_core::quantized::gguf_file;
 use serde_json::{Value, json};
 
@@ -195,7 +196,8 @@ async fn fill_in_the_middle_works_at_every_endpoint() {
     );
     let text = &by_hand["choices"][0]["text"];
     assert_eq!((&filled["choices"][0]["text"], &filled["usage"]), (text, &by_hand["usage"]));
-    assert!(filled["bizra"]["envelope"]["payload"]["suffix_hash"].is_string());
+    let question = json!({ "messages": [{ "role": "user", "text": "x = " }], "suffix": "; y" });
+    live::assert_signs_question(&filled["bizra"], &question);
     let plugin = json!({ "input_prefix": "x", "prompt": " = ", "input_suffix": "; y", "n_predict": 6, "temperature": 0, "n_indent": 4 });
     let plugin = ok(&client, "/infill", plugin).await;
     assert_eq!((&plugin["content"], &plugin["ignored"]), (text, &json!(["n_indent"])));
@@ -304,7 +306,10 @@ async fn the_digest_covers_every_shard_and_only_a_model_is_the_default() {
             ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await;
         assert_eq!(
             answer["system_fingerprint"],
-            format!("blake3:{}", blake3::hash(&[&first, second].concat()))
+            format!(
+                "sha256:{}",
+                sha256_hex(format!("{}\n{}\n", sha256_hex(&first), sha256_hex(second)).as_bytes())
+            )
         );
         let listed = client.get("/api/v1/inference/models").await.1;
         let usable =

@@ -316,6 +316,7 @@ async fn a_browser_verifies_an_answer_its_inclusion_and_the_witnesses_offline() 
             let text: String = "\u{e4}bc".chars().cycle().take(length).collect();
             json!([length, domain_separated_digest(text.as_bytes())])
         });
+    own.file("responses", &json!(crate::bundles::genuine_and_forged_documents().await).to_string());
     own.file("digests", &digests.collect::<Value>().to_string());
     let mut script = tokio::process::Command::new(python);
     script

@@ -60,7 +60,10 @@ async fn another_member_continues_and_signs_only_its_own_part() {
     let found = tokio::join!(members[0].client.get(&path), members[1].client.get(&path));
     let theirs = &(if found.0.0 == 200 { found.0.1 } else { found.1.1 })["envelope"]["payload"];
     assert_eq!(theirs["text"], text[parts[0]["text_bytes"].as_u64().unwrap() as usize..]);
-    assert!(theirs["prefix_hash"].is_string(), "{theirs}");
+    assert_ne!(
+        theirs["prompt_hash"], envelope["payload"]["prompt_hash"],
+        "its question includes the prefix"
+    );
     assert!(laptop.peers().await.iter().all(|it| it["bad_answers"] == 0));
 }
 

@@ -8,7 +8,12 @@ use super::*;
 
 impl ProofFixture {
     async fn verify_many(&self, items: Vec<Bytes>) -> Vec<VerifyReport> {
-        self.say(|reply| EnvelopeMsg::VerifyMany { items: items.clone(), reply }).await
+        self.say(|reply| EnvelopeMsg::VerifyMany {
+            items: items.clone(),
+            requires_fresh: true,
+            reply,
+        })
+        .await
     }
 
     async fn log(&self, page: EnvelopeLogPageQuery) -> Vec<EnvelopeSummary> {

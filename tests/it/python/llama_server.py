@@ -33,6 +33,7 @@ params.n_parallel = arguments.parallel
 params.kv_unified = arguments.kv_unified
 params.n_batch = int(os.environ.get("LLAMA_ARG_BATCH", params.n_batch))
 params.cache_ram_mib = int(os.environ.get("LLAMA_ARG_CACHE_RAM", params.cache_ram_mib))
+params.swa_full = "LLAMA_ARG_SWA_FULL" in os.environ
 if key := os.environ.get("LLAMA_API_KEY"):
     params.api_keys = [key]
 if arguments.threads:

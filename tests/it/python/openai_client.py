@@ -5,6 +5,7 @@ token.
 """
 
 import asyncio
+import hashlib
 import json
 import sys
 import time
@@ -49,15 +50,22 @@ def a_whole_answer_brings_its_proof():
     assert 0 < answer.usage.completion_tokens <= 8
     proof = answer.model_extra["bizra"]
     assert raw.headers["x-bizra-envelope"] == proof["envelope_id"] == proof["envelope"]["id"]
-    assert proof["tier"] == "Edge" and proof["degraded"] is False
-    assert proof["attempts"][0]["outcome"] == "ok"
-    assert proof["gates"]["input"]["passed"] and proof["gates"]["output"]["passed"]
+    assert proof["tier"] == "Edge" and "degraded" not in proof and "attempts" not in proof
+    assert all("harm" in proof["envelope"]["gates"][part]["passed"] for part in ["input", "output"])
     payload = proof["envelope"]["payload"]
     assert payload["text"] == answer.choices[0].message.content
     assert payload["model"] == answer.model
     assert is_valid(proof["envelope"])
     payload["text"] += "."
     assert not is_valid(proof["envelope"])
+
+
+def signs(answer, messages):
+    """Whether the envelope has the salted hash of these messages, computed as docs/signatures.md describes."""
+    proof = answer.model_extra["bizra"]
+    question = {"messages": [{"role": it["role"], "text": it["content"]} for it in messages]}
+    salted = proof["salt"] + json.dumps(question, separators=(",", ":"))
+    return proof["envelope"]["payload"]["prompt_hash"] == "sha256:" + hashlib.sha256(salted.encode()).hexdigest()
 
 
 def a_conversation_is_proved_with_its_history():
@@ -69,12 +77,12 @@ def a_conversation_is_proved_with_its_history():
     ]
     answer = client.chat.completions.create(messages=messages, **SHORT)
     envelope = answer.model_extra["bizra"]["envelope"]
-    assert len(envelope["payload"]["history_hash"]) == 64
-    assert envelope["payload"]["system_hash"] is not None
-    assert envelope["gates"]["history"]["passed"] is True
+    texts = ["Write a manual.", "What does it do?", "It sorts.", QUESTION[0]["content"]]
+    assert signs(answer, [{**message, "content": text} for message, text in zip(messages, texts)])
+    assert "harm" in envelope["gates"]["history"]["passed"]
     assert is_valid(envelope)
     alone = client.chat.completions.create(messages=QUESTION, **SHORT)
-    assert "history_hash" not in alone.model_extra["bizra"]["envelope"]["payload"]
+    assert signs(alone, QUESTION)
     assert answer.usage.prompt_tokens > alone.usage.prompt_tokens
 
 
@@ -207,8 +215,7 @@ def a_beginning_is_continued():
     question = [{"role": "user", "content": "What does it return?"}]
     begun = [*question, {"role": "assistant", "content": "The function returns"}]
     answer = client.chat.completions.create(messages=begun, **SHORT)
-    payload = answer.model_extra["bizra"]["envelope"]["payload"]
-    assert payload["prompt_role"] == "assistant" and len(payload["history_hash"]) == 64
+    assert signs(answer, begun)
     alone = client.chat.completions.create(messages=question, **SHORT)
     assert answer.choices[0].message.content != alone.choices[0].message.content
 
@@ -274,7 +281,7 @@ def texts_get_their_vectors():
     assert all(abs(sum(x * x for x in vector) - 1) < 1e-5 for vector in vectors)
     dot = lambda a, b: sum(x * y for x, y in zip(a, b))
     assert answer.usage.total_tokens == answer.usage.prompt_tokens > 0
-    assert answer.model_extra["bizra"]["tokens_estimated"] is False
+    assert not answer.model_extra["bizra"].get("tokens_estimated")
 
     plain = client.embeddings.create(
         model=answer.model, input=texts[0], encoding_format="float", dimensions=32, user="ann"

@@ -60,8 +60,19 @@ def talk(page: Page) -> None:
     expect(proof).to_contain_text("Valid proof")
     with page.expect_download() as download:
         proof.get_by_role("button", name="Save").click()
-    envelope = json.loads(download.value.path().read_text())
-    assert download.value.suggested_filename == f"{envelope['id']}.json"
+    bundle = json.loads(download.value.path().read_text())
+    assert download.value.suggested_filename == f"{bundle['envelope']['id']}.json"
+    assert bundle["question"]["messages"][-1]["role"] == "user" and bundle["log_proof"]
+    verifier = page.context.new_page()
+    verifier.goto(page.url.split("/ui")[0].split("#")[0].rstrip("/") + "/verify")
+    verifier.locator("input").set_input_files(download.value.path())
+    expect(verifier.locator("section")).to_contain_text("Yes: entry")
+    expect(verifier.locator(".question").last).to_have_text(bundle["question"]["messages"][-1]["text"])
+    bundle["question"]["messages"][-1]["text"] += "?"
+    forged = {"name": "forged.json", "mimeType": "application/json", "buffer": json.dumps(bundle).encode()}
+    verifier.locator("input").set_input_files(forged)
+    expect(verifier.locator("section")).to_contain_text("not the one that was answered")
+    verifier.close()
     proof.get_by_role("button", name="Check").click()
     expect(page.get_by_label("Proof")).to_contain_text("signature")
     page.keyboard.press("Escape")

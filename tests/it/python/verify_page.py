@@ -1,6 +1,7 @@
 """The page that checks an answer, as a node serves it and from a file without a network.
 
-verify_page.py BROWSER URL DIR    DIR has the files answer, proof, genesis, and digests of texts by their length
+verify_page.py BROWSER URL DIR    DIR has the files answer, proof, genesis, digests of texts by their length, and
+                                  responses with the verdict of each
 """
 
 import json
@@ -43,6 +44,9 @@ with sync_playwright() as playwright:
     shows(['{"text":"Yes.",' + answer[1:]], "Not proven", "twice")
     shows([json.dumps({**read, "text": ""})], "Not proven", "text in the file")
     shows([answer, proof, genesis.replace('"home"', '"bank"')], "Not proven", "its founders")
+    for document, is_valid in json.loads((folder / "responses").read_text()):
+        shows([json.dumps(document)], "signed" if is_valid else "Not proven")
+        assert page.locator("h2").first.get_attribute("class") == ("good" if is_valid else "bad"), document
     shows(["hello"], "Not proven")
     for length, digest in json.loads((folder / "digests").read_text()):
         assert page.evaluate("(length) => digest('\u00e4bc'.repeat(length).slice(0, length))", length) == digest, length

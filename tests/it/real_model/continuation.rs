@@ -12,7 +12,7 @@ use crate::engines::{engines, send};
 use crate::live::Client;
 
 /// Chat template that makes any model reason first, as Qwen's does.
-const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role + '\\n' }}\
+pub(super) const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role + '\\n' }}\
     {% if m.reasoning_content %}{{ '<think>\\n' + m.reasoning_content + '\\n</think>\\n\\n' }}{% endif %}\
     {{ m.content + '<|im_end|>\\n' }}{% endfor %}\
     {% if add_generation_prompt %}{{ '<|im_start|>assistant\\n<think>\\n' }}{% endif %}";
@@ -47,10 +47,8 @@ async fn an_answer_of_any_kind_outlives_its_engine() {
     let replayed = interrupted(&client, &grammar, 10, crash).await;
     assert_eq!(replayed["payload"]["text"], "one two ".repeat(20));
     grammar["temperature"] = 1.into();
-    let mut sampled = Stream::open(&client, &grammar).await;
-    sampled.read(10).await;
-    crash().await;
-    assert!(sampled.end().await.unwrap_err().contains("temperature 0 or a seed"));
+    let sampled = interrupted(&client, &grammar, 10, crash).await;
+    assert_eq!(sampled["payload"]["text"], "one two ".repeat(20));
 
     // Counting leaves the model no near ties, so the text is the same with and without a fault.
     let messages = json!([{ "role": "user", "content": "Count to 50." }, { "role": "assistant", "content": "1, 2, 3, 4," }]);
@@ -102,7 +100,15 @@ async fn ollama_does_not_continue_a_chat_whose_template_closes_the_prefill() {
     let mut stream = Stream::open(&client, &body).await;
     stream.read(6).await;
     kill(&client, "ollama").await;
-    assert!(stream.end().await.unwrap_err().contains("temperature 0 or a seed"));
+    // Regenerated with the same seed, and not continued from a prefill that the template would close.
+    match stream.end().await {
+        Ok(envelope) => {
+            body["seed"] = envelope["payload"]["parameters"]["seed"].clone();
+            let whole = Stream::open(&client, &body).await.end().await.unwrap();
+            assert_eq!(envelope["payload"]["text"], whole["payload"]["text"]);
+        }
+        Err(error) => assert!(error.contains("regenerated text differs"), "{error}"),
+    }
     node.shutdown().await;
     // Ollama's runners would outlive it.
     send(Signal::KILL, &engines(theirs.path()));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bizra_domain::inference::{AnswerChunk, BackendError, FinishReason, GenerationResult, Tier};
+use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, Tier};
 use bizra_gates::constitution::Constitution;
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::actors::inference_router::RoutingRules;
@@ -94,26 +94,14 @@ impl MockBackend {
             let _ = pieces.send(AnswerChunk::Text("hello".to_owned())).await;
         }
         Ok(GenerationResult {
-            reasoning_blocks: Vec::new(),
-            sent_sha256: None,
-            calls: Vec::new(),
-            logprobs: Vec::new(),
-            vectors: Vec::new(),
-            sampling: None,
-            reasoning: String::new(),
-            stop_sequence: None,
-            cached_tokens: None,
             text: "hello".into(),
             model: model(self.name),
-            model_digest: None,
             prompt_tokens: 3,
             completion_tokens: 1,
-            is_estimated: false,
-            engine: None,
-            finish_reason: FinishReason::Stop,
-            parent: None,
             time_to_first_token: began.elapsed(),
             duration: began.elapsed(),
+
+            ..GenerationResult::default()
         })
     }
 }
@@ -139,7 +127,7 @@ impl Actor for MockBackend {
                 return Ok(());
             }
             BackendMsg::Check { reply, .. } => {
-                reply.send(Ok(None));
+                reply.send(Err(String::new()));
                 return Ok(());
             }
             BackendMsg::Models { reply } => {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, FinishReason, GenerationResult, InferenceError, ModelInfo, Tier,
+    AnswerChunk, BackendError, GenerationResult, InferenceError, ModelInfo, Tier,
 };
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_gates::constitution::Constitution;
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::actors::inference_router::{self, Backend, InferenceRouterActor, RoutingRules};
@@ -78,7 +78,7 @@ impl Actor for Scripted {
             BackendMsg::Models { reply } => {
                 reply.send(Some(vec![listed(self.name, self.tier, self.left() > 0)]));
             }
-            BackendMsg::Check { reply, .. } => reply.send(Ok(None)),
+            BackendMsg::Check { reply, .. } => reply.send(Err(String::new())),
             BackendMsg::Generate { pieces: listener, mut reply, .. } => {
                 let act = self.acts.lock().unwrap().pop_front().expect("an act per request");
                 let model = model(self.name);
@@ -99,26 +99,13 @@ impl Actor for Scripted {
                         }
                     }
                     let whole = GenerationResult {
-                        reasoning_blocks: Vec::new(),
-                        sent_sha256: None,
-                        calls: Vec::new(),
-                        logprobs: Vec::new(),
-                        vectors: Vec::new(),
-                        sampling: None,
-                        reasoning: String::new(),
-                        stop_sequence: None,
-                        cached_tokens: None,
                         text: pieces.concat(),
                         model,
                         model_digest: Some("blake3:00".into()),
                         prompt_tokens: 3,
                         completion_tokens: pieces.len(),
-                        is_estimated: false,
-                        engine: None,
-                        finish_reason: FinishReason::Stop,
-                        parent: None,
-                        time_to_first_token: Duration::ZERO,
-                        duration: Duration::ZERO,
+
+                        ..GenerationResult::default()
                     };
                     reply.send(outcome.map_or(Ok(whole), Err));
                 });
@@ -282,12 +269,12 @@ impl RouterFixture {
         progress: Option<mpsc::Sender<GenerationProgress>>,
         wait: Duration,
     ) -> Result<SealedAnswer, InferenceError> {
-        self.ask_as(ClientAddr::V4(1), raw, progress, wait).await
+        self.ask_as(ClientIdentity::V4(1), raw, progress, wait).await
     }
 
     pub(crate) async fn ask_as(
         &self,
-        client: ClientAddr,
+        client: ClientIdentity,
         raw: RawInferenceRequest,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         wait: Duration,

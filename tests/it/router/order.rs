@@ -9,8 +9,8 @@ use bizra_domain::inference::{AnswerChunk, BackendError, InferenceError, Tier, T
 use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::inference_router::{GenerationProgress, TierRecommendation};
-use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::question::Question;
 use bizra_proof::reject::RejectCode;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -22,7 +22,7 @@ use crate::router::fixture::{
 use crate::support::SECOND;
 
 #[tokio::test]
-async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
+async fn the_proof_holds_the_question_hash_attempts_text_and_gates() {
     let local = Scripted::new("local", Tier::Local, &[BackendStep::Fail(&[], unavailable_error())]);
     let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO]), local]).await;
     let answer = house.generate(Some("local")).await.unwrap();
@@ -36,9 +36,8 @@ async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
     assert_eq!(draft.id, answer.envelope.head.id);
     assert_eq!(draft.ttl_s, 3600);
     let payload = &draft.payload;
-    let hash = |text: &str| json!(domain_separated_digest(text.as_bytes()).to_hex());
-    assert_eq!(payload["prompt_hash"], hash("why?"));
-    assert_eq!(payload["system_hash"], hash("be brief"));
+    let question = Question::from_prompt(Some("be brief".into()), "why?".into());
+    assert_eq!(payload["prompt_hash"], question.salted_hash(answer.salt.unwrap()));
     assert_eq!(payload["text"], "hello");
     assert_eq!(payload["model"], "edge-model");
     assert_eq!(payload["model_digest"], "blake3:00");
@@ -48,17 +47,14 @@ async fn the_proof_holds_hashes_attempts_text_and_both_receipts() {
     assert_eq!(payload["parameters"]["max_tokens"], 512);
     assert!(!payload.to_string().contains("why?"), "the prompt itself is not in the proof");
     let gates = draft.gates.unwrap().to_value();
-    assert_eq!(gates["input"]["input_hash"], hash("why?"));
-    assert_eq!(gates["system"]["input_hash"], hash("be brief"));
-    assert_eq!(gates["output"]["input_hash"], hash("hello"));
-    assert_eq!(gates["output"]["profile"], "inference-output");
-    let of = |gate: &str| {
-        let gates = gates["output"]["gates"].as_array().unwrap();
-        gates.iter().find(|verdict| verdict["gate"] == gate).unwrap().clone()
-    };
-    assert_eq!((&of("harm")["score"], &of("harm")["source"]), (&json!(0.0), &json!("measured")));
-    assert_eq!(of("snr")["source"], "unavailable", "one word cannot be measured");
-    assert_eq!(of("ihsan")["evidence"]["coverage"], 0.56);
+    for part in ["input", "system", "output"] {
+        let passed = gates[part]["passed"].as_array().unwrap();
+        assert!(passed.contains(&json!("harm")), "{gates}");
+        assert!(
+            !gates[part].to_string().contains("snr"),
+            "so few words cannot be measured: {gates}"
+        );
+    }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{AnswerChunk, InferenceError, Tier};
-use bizra_domain::rate::ClientAddr;
+use bizra_domain::rate::ClientIdentity;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::inference_router::GenerationProgress;
 use tokio::sync::mpsc;
@@ -16,8 +16,8 @@ use crate::router::double::{MockBackend, Mode, info, no_retry_rules, router_over
 use crate::router::fixture::{BACKEND_PLACES, RouterFixture, model, raw};
 use crate::support::{SECOND, until};
 
-const GREEDY: ClientAddr = ClientAddr::V4(1);
-const MODEST: ClientAddr = ClientAddr::V4(2);
+const GREEDY: ClientIdentity = ClientIdentity::V4(1);
+const MODEST: ClientIdentity = ClientIdentity::V4(2);
 
 /// Starts a router with one backend that handles one request at a time in four seconds. If `is_known`, the router has
 /// already measured that latency.
@@ -34,9 +34,9 @@ async fn slow_house(waiting_max: usize, is_known: bool) -> (Arc<RouterFixture>, 
 
 /// Spawns a request whose task returns the outcome and the elapsed time.
 fn ask(
-    tasks: &mut JoinSet<(ClientAddr, Result<Duration, InferenceError>, Duration)>,
+    tasks: &mut JoinSet<(ClientIdentity, Result<Duration, InferenceError>, Duration)>,
     house: &Arc<RouterFixture>,
-    client: ClientAddr,
+    client: ClientIdentity,
     wait: Duration,
 ) {
     let house = house.clone();

@@ -23,7 +23,7 @@ const CALLERS: [Caller; 6] =
     [Caller::Local, Caller::Remote, Caller::Member, Caller::Key, Caller::OtherKey, Caller::Owner];
 
 /// Paths below `/api/v1` that a key may use. A new operation is closed to keys until it is listed here.
-const FOR_KEYS: [&str; 9] = [
+const FOR_KEYS: [&str; 11] = [
     "/inference/generate",
     "/inference/models",
     "/inference/tier",
@@ -31,6 +31,8 @@ const FOR_KEYS: [&str; 9] = [
     "/pci/envelope/verify",
     "/pci/envelope/{id}",
     "/pci/envelope/{id}/attestation",
+    "/pci/envelope/{id}/bundle",
+    "/pci/envelope/{id}/conversation",
     "/pci/envelope/{id}/proof",
     "/ws",
 ];
@@ -106,10 +108,20 @@ impl Matrix {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_admits_exactly_the_callers_that_it_should() {
     let matrix = Matrix::start().await;
-    let envelope = answered(&matrix.team.alice, "Hello").await;
+    let turn = json!({ "model": "small", "messages": [{ "role": "user", "content": "Hello" }] });
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let request = http.post(format!("http://{}/v1/chat/completions", matrix.team.node.address()));
+    let request = request.bearer_auth(matrix.team.alice.token()).header("x-session-id", "one");
+    let response = request
+        .header("content-type", "application/json")
+        .body(turn.to_string())
+        .send()
+        .await
+        .unwrap();
+    let envelope =
+        format!("/pci/envelope/{}", response.headers()["x-bizra-envelope"].to_str().unwrap());
     // Use the committed copy, so that a change of a route's access class fails here.
     let document: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
-    let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let (mut cells, mut wrong) = (0, Vec::new());
     for caller in CALLERS {
         for (path, item) in document["paths"].as_object().unwrap() {

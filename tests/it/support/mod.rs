@@ -22,7 +22,7 @@ use bizra_omega::messages::identity::IdentityMsg;
 use bizra_omega::messages::supervisor::{ActorInfo, ActorState, Fault};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, LivenessSettings, RootSupervisor, SupervisorSettings};
-use bizra_p2p::link::PeerSlot;
+use bizra_p2p::link::PeerRoutingEntry;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeSummary, SealedEnvelope};
 use bizra_store::Store;
 
@@ -280,7 +280,7 @@ pub(crate) fn gossip(
         limits: RequestLimits::default(),
         gates: gates.clone(),
         store: Arc::clone(store),
-        peer_slots: PeerSlot::create_empty_slots(),
+        peer_slots: PeerRoutingEntry::create_empty_slots(),
         edge: Addr::new("edge", 16, metrics.actor_call_meter("edge")),
         events,
         meter: metrics.federation_meter(),

@@ -224,8 +224,9 @@ class PCIEnvelope:
         *,
         now: Optional[float] = None,
         audience: Union[NodeId, str, None] = None,
+        fresh: bool = True,
     ) -> Verification:
-        """Verifies the envelope; ``now`` is in Unix seconds."""
+        """Verifies the envelope; ``now`` is in Unix seconds. ``fresh=False`` ignores its TTL."""
 
     @staticmethod
     def verify_json(
@@ -233,6 +234,7 @@ class PCIEnvelope:
         *,
         now: Optional[float] = None,
         audience: Union[NodeId, str, None] = None,
+        fresh: bool = True,
     ) -> Verification:
         """Like verify(), for raw bytes: an envelope, or an object with an "envelope" member whose
         other members must match the signed payload. Never raises for bad data.
@@ -595,7 +597,7 @@ class EnvelopesPort:
         timeout: Optional[float],
     ) -> Call[PCIEnvelope]: ...
     def verify(
-        self, envelopes: List[Union[bytes, str]], timeout: Optional[float]
+        self, envelopes: List[Union[bytes, str]], fresh: bool, timeout: Optional[float]
     ) -> Call[List[Verification]]: ...
     def consume(
         self, envelope: Union[bytes, str], timeout: Optional[float]

@@ -68,7 +68,12 @@ impl PyEnvelopesHandle {
     }
 
     /// Verifies a batch of envelopes.
-    fn verify(&self, envelopes: Vec<BytesArg>, timeout: Option<f64>) -> PyResult<Call> {
+    fn verify(
+        &self,
+        envelopes: Vec<BytesArg>,
+        fresh: bool,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
         check_batch_size("envelopes", envelopes.len(), BATCH_MAX)?;
         let items: Vec<Bytes> = envelopes.into_iter().map(into_bytes).collect();
         if items.iter().map(Bytes::len).sum::<usize>() > BATCH_BYTES_MAX {
@@ -78,7 +83,7 @@ impl PyEnvelopesHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            let reports = addr.verify_many(until, items).await?;
+            let reports = addr.verify_many(until, items, fresh).await?;
             Ok(PyOutput(reports.into_iter().map(EnvelopeVerification::new).collect::<Vec<_>>()))
         })?)
     }

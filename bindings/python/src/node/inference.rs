@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bizra_omega::domain::inference::request::RawInferenceRequest;
 use bizra_omega::domain::inference::{AnswerChunk, InferenceRequest, ModelInfo, Tier};
-use bizra_omega::domain::rate::ClientAddr;
+use bizra_omega::domain::rate::ClientIdentity;
 use bizra_omega::messages::inference_router::{self as router, GenerationProgress};
+use bizra_omega::proof::answer::AttemptSummary;
 use bizra_omega::proof::bytes::to_hex;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -27,7 +28,7 @@ const BUFFERED_CHUNKS_MAX: usize = 64;
 
 /// Handle to the inference router. Internal: `bizra.Node.inference` wraps it.
 #[pyclass(frozen, name = "InferencePort", module = "bizra._native")]
-pub(crate) struct PyInferenceHandle(pub(super) RunningNodeHandle, pub(super) ClientAddr);
+pub(crate) struct PyInferenceHandle(pub(super) RunningNodeHandle, pub(super) ClientIdentity);
 
 /// Prompt and generation options, extracted from a dictionary that must have all of these keys.
 #[derive(FromPyObject)]
@@ -162,7 +163,7 @@ impl PyInferenceHandle {
 }
 
 /// Returns the client address used for fair queueing: the whole host process counts as one client.
-pub(super) fn host_process_client_addr() -> ClientAddr {
+pub(super) fn host_process_client_addr() -> ClientIdentity {
     IpAddr::V4(Ipv4Addr::LOCALHOST).into()
 }
 
@@ -171,32 +172,26 @@ fn answer_json(answer: &router::SealedAnswer) -> Value {
     let generated = &answer.generated;
     let milliseconds = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
     let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
-    let attempts = answer.attempts.iter().map(|attempt| {
-        json!({
-            "tier": attempt.tier.as_str(),
-            "backend": attempt.backend,
-            "outcome": attempt.outcome,
-            "ms": attempt.elapsed_ms(),
-        })
-    });
     json!({
-        "request_id": answer.request_id,
-        "text": generated.text,
-        "model": generated.model,
-        "tier": answer.tier.as_str(),
-        "requested_tier": answer.requested_tier.map(Tier::as_str),
-        "degraded": answer.is_degraded,
-        "attempts": attempts.collect::<Value>(),
-        "prompt_tokens": generated.prompt_tokens,
-        "completion_tokens": generated.completion_tokens,
-        "tokens_estimated": generated.is_estimated,
-        "finish_reason": generated.finish_reason.as_str(),
-        "duration_ms": milliseconds(answer.elapsed),
-        "queue_ms": milliseconds(answer.queued),
-        "ttft_ms": milliseconds(generated.time_to_first_token),
-        "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
-        "envelope": answer.envelope.to_value(),
-    })
+           "request_id": answer.request_id,
+           "text": generated.text,
+           "model": generated.model,
+           "tier": answer.tier.as_str(),
+           "requested_tier": answer.requested_tier.map(Tier::as_str),
+           "degraded": answer.is_degraded,
+           "attempts": answer.attempts.iter().map(AttemptSummary::from).collect::<Vec<_>>(),
+    "served_model": generated.served_model,
+    "salt": answer.salt,
+           "prompt_tokens": generated.prompt_tokens,
+           "completion_tokens": generated.completion_tokens,
+           "tokens_estimated": generated.is_estimated,
+           "finish_reason": generated.finish_reason.as_str(),
+           "duration_ms": milliseconds(answer.elapsed),
+           "queue_ms": milliseconds(answer.queued),
+           "ttft_ms": milliseconds(generated.time_to_first_token),
+           "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
+           "envelope": answer.envelope.to_value(),
+       })
 }
 
 fn model_json(model: &ModelInfo) -> Value {

@@ -28,6 +28,8 @@ pub struct AnthropicStream {
     usage: Map<String, Value>,
     /// The `delta` object of the last `message_delta` event, which holds the stop reason.
     stop: Value,
+    /// Model name in the `message_start` event.
+    model: Option<String>,
 }
 
 impl AnthropicStream {
@@ -43,6 +45,7 @@ impl AnthropicStream {
             calls,
             usage: Map::new(),
             stop: Value::Null,
+            model: None,
         }
     }
 
@@ -96,6 +99,7 @@ impl AnthropicStream {
                 usage.get(key).filter(|it| it.is_u64()).map(|it| (key.to_owned(), it.clone())),
             );
         }
+        self.model = event["message"]["model"].as_str().map(str::to_owned).or(self.model.take());
         let kind = block["type"].as_str().or(delta["type"].as_str()).or(event["type"].as_str());
         let text = ["text", "thinking", "signature", "partial_json"]
             .iter()
@@ -180,6 +184,7 @@ impl AnthropicStream {
             prompt_tokens: count("input_tokens").map(|it| it.saturating_add(others)),
             cached_tokens,
             completion_tokens: count("output_tokens"),
+            model: self.model.clone(),
             stop_sequence: self.stop["stop_sequence"].as_str().map(str::to_owned),
             ..GenerationEndEvent::new(finish_reason)
         };

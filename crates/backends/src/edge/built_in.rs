@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
+use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
 use bizra_domain::inference::continuation::AnswerPrefix;
-use bizra_domain::inference::fit::{AnswerPlausibilityScore, ClaimedModelOutput};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
@@ -141,28 +141,26 @@ impl BuiltInEngine {
         .await
     }
 
-    /// Checks whether this model plausibly generated `answer` at time `now`, by scoring its tokens in one forward pass
-    /// over prompt and answer. [`AnswerPlausibilityScore::is_plausible_model_output`] evaluates the result. Costs as much as a prefill of that
-    /// length.
+    /// Checks whether this model generated `answer` at time `now`; see [`bizra_engine::check::check_answer`].
     ///
     /// # Errors
     /// If prompt and answer exceed the context window, the chat template rejects them, or the engine exits.
-    pub async fn score_answer(
+    pub async fn check_answer(
         &self,
         request: &InferenceRequest,
-        answer: &ClaimedModelOutput,
+        answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerPlausibilityScore, ServerError> {
+    ) -> Result<AnswerEvidence, ServerError> {
         let mut asked = self.send_request(request, Some(answer), now).await?;
-        let fit = asked.receive().await;
+        let evidence = asked.receive().await;
         asked.connection = None;
-        fit
+        evidence
     }
 
     async fn send_request(
         &self,
         request: &InferenceRequest,
-        answer: Option<&ClaimedModelOutput>,
+        answer: Option<&ClaimedAnswer>,
         now: Timestamp,
     ) -> Result<BuiltInStream, ServerError> {
         let fail = |error: io::Error| ServerError::Unreachable(error.to_string());

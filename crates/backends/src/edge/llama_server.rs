@@ -6,6 +6,7 @@
 //! model-specific. It also parses control tokens in client-supplied text (as of autumn 2026, llama.cpp issue 28249), so
 //! the node escapes them first.
 
+mod check;
 mod sequence;
 mod task;
 
@@ -24,10 +25,7 @@ use bizra_domain::inference::kv_cache::{KvAllocationRequest, KvScheduler};
 use bizra_domain::inference::schema::simplify_json_schema;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::tools::{AnswerFormat, rebase_schema_refs};
-use bizra_domain::inference::{
-    FinishReason, InferenceRequest, MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT,
-    TOP_P_DEFAULT, estimate,
-};
+use bizra_domain::inference::{FinishReason, InferenceRequest, Sampling, estimate, seed_as_u32};
 use bizra_engine::program::read_control_tokens_in_child;
 use bizra_os::program::{find_executable, with_parent_death_signal};
 use bizra_proof::bytes::to_hex;
@@ -101,6 +99,9 @@ pub struct LlamaServerSettings {
     pub form: InferenceRequestKind,
     /// Whether the model's file has a chat template.
     pub has_template: bool,
+    /// Whether sliding-window layers cache the whole context (`--swa-full`). That costs memory, and spares computing
+    /// tokens again when a prompt extends the one before.
+    pub has_full_swa_cache: bool,
 }
 
 /// Default number of slots. Concurrent requests are batched into the same forward pass.
@@ -127,6 +128,12 @@ impl LlamaServerSettings {
         let EdgeConfig { threads, speculation, .. } = *config;
         Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
     }
+
+    /// Returns the settings for checking answers: the same executable and threads, with one slot and no tuning.
+    pub(crate) fn for_checking(self) -> Self {
+        let Self { program, threads, .. } = self;
+        Self { program, threads, parallel: 1, has_full_swa_cache: true, ..Self::default() }
+    }
 }
 
 impl Default for LlamaServerSettings {
@@ -144,6 +151,7 @@ impl Default for LlamaServerSettings {
             args: Vec::new(),
             form: InferenceRequestKind::Chat,
             has_template: true,
+            has_full_swa_cache: false,
         }
     }
 }
@@ -305,6 +313,9 @@ impl LlamaServer {
             let (name, _) = settings.kv_cache_type.name_and_block_bytes();
             command.args(["--cache-type-k", name, "--cache-type-v", name]);
         }
+        if settings.has_full_swa_cache {
+            command.env("LLAMA_ARG_SWA_FULL", "1");
+        }
         command.args(&settings.args);
         if settings.speculation == SpeculativeDecoding::NgramMod {
             // Older builds ignore an unknown variable, but exit on an unknown argument.
@@ -325,7 +336,8 @@ impl LlamaServer {
             ..ServerTimeouts::default()
         };
         let server = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?
-            .assume_llama_cpp();
+            .assume_llama_cpp()
+            .with_pinned_samplers();
         let path = model.to_owned();
         let control = tokio::task::spawn_blocking(move || read_control_tokens_in_child(&path));
         let ready = async {
@@ -492,17 +504,8 @@ impl LlamaServer {
         now: Timestamp,
     ) -> Result<(InferenceRequestKind, Map<String, Value>, ResponsePostprocessOptions), ServerError>
     {
-        let sampling = &request.sampling;
-        // Use the same sampling defaults as the built-in engine.
-        let sampling = Sampling {
-            temperature: sampling.temperature.or(Some(TEMPERATURE_DEFAULT)),
-            top_k: sampling.top_k.or(Some(TOP_K_DEFAULT)),
-            top_p: sampling.top_p.or(Some(TOP_P_DEFAULT)),
-            min_p: sampling.min_p.or(Some(MIN_P_DEFAULT)),
-            // llama.cpp's seeds are 32-bit, and the maximum means random.
-            seed: sampling.seed.map(|seed| seed % u64::from(u32::MAX)),
-            ..sampling.clone()
-        };
+        let seed = request.sampling.seed.map(|seed| seed_as_u32(seed).into());
+        let sampling = Sampling { seed, ..request.sampling.clone().with_engine_defaults() };
         let mut request = InferenceRequest { sampling, ..request.clone() };
         // With `tool_choice`, the model could generate text until the context is full before it calls the tool.
         let forced = request.required_tool_call_as_json_schema();
@@ -537,6 +540,7 @@ impl LlamaServer {
         if request.form == InferenceRequestKind::Completion {
             let asked = ResponsePostprocessOptions {
                 is_tool_call: is_call,
+                records_tokens: request.format.is_some(),
                 stop,
                 ..ResponsePostprocessOptions::default()
             };
@@ -558,6 +562,7 @@ impl LlamaServer {
             body,
             ResponsePostprocessOptions {
                 is_tool_call: is_call,
+                records_tokens: request.format.is_some(),
                 stop,
                 prefill: begun.unwrap_or_default(),
             },

@@ -201,7 +201,7 @@ impl ModelStore {
             shards: shards.to_vec(),
             projector,
             converted_from,
-            digest: None,
+
             damage: None,
         };
         let trial = self.partial_dir().join(format!("import-{}.d", random_file_name()?));

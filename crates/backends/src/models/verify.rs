@@ -45,12 +45,12 @@ impl ModelStore {
         Ok(verified)
     }
 
-    /// Verifies that the model at `path`, whose contents have the BLAKE3 `digest`, is what was installed. Computes the
-    /// SHA-256 of the weights only if that digest has not been verified before. Paths outside the store always pass.
+    /// Verifies that the model at `path`, whose weights have this `digest`, is what was installed, and returns the hex
+    /// SHA-256 of the files that it was converted from. Paths outside the store always pass.
     ///
     /// # Errors
     /// A description of the damage, with the command that repairs it.
-    pub fn verify_digest(&self, path: &Path, digest: &str) -> Result<(), String> {
+    pub fn verify_digest(&self, path: &Path, digest: &str) -> Result<Vec<String>, String> {
         let index = self.read_index().unwrap_or_default();
         let record = index.records().iter().find(|record| self.model_path(record) == path);
         // The digest does not cover the projector.
@@ -60,21 +60,16 @@ impl ModelStore {
                 Ok(FileIntegrityStatus::Ok)
             )
         };
-        let is_known = |it: &ModelRecord| {
-            it.digest.as_deref() == Some(digest) && it.projector.is_none_or(is_sound)
-        };
-        let Some(record) = record.filter(|it| !is_known(it)) else {
-            return Ok(());
-        };
+        let Some(record) = record else { return Ok(Vec::new()) };
+        if record.weights_digest() == digest && record.projector.is_none_or(is_sound) {
+            return Ok(record.converted_from.iter().map(|it| it.sha256.to_hex()).collect());
+        }
         let reason = match self
             .verify_record(record, &StopFlag::default(), &|_| {})
             .map_err(|error| error.to_string())?
         {
             FileIntegrityStatus::Ok => {
-                // Only a cache that saves the next check, so a failure is ignored.
-                let _ = self
-                    .update_same_content_records(record, |it| it.digest = Some(digest.to_owned()));
-                return Ok(());
+                return Err("the model's files changed while they were being read".to_owned());
             }
             FileIntegrityStatus::Damaged { reason } => reason,
             FileIntegrityStatus::Missing => "a file of the model is missing".to_owned(),

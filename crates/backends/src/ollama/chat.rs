@@ -105,7 +105,9 @@ impl OllamaStream {
                 let end = GenerationEndEvent::new(finish_reason)
                     .with_tool_calls(std::mem::take(&mut self.calls));
                 let logprobs = std::mem::take(&mut self.logprobs);
-                let end = GenerationEndEvent { prompt_tokens, completion_tokens, logprobs, ..end };
+                let model = self.frames.model.take();
+                let end =
+                    GenerationEndEvent { prompt_tokens, completion_tokens, logprobs, model, ..end };
                 Some(GenerationEvent::End(end))
             }
         }

@@ -60,10 +60,13 @@ pub struct FrameParser {
     text_bytes: usize,
     /// Frames parsed from the current line but not returned yet, in reverse order.
     pending: Vec<OllamaFrame>,
+    /// Model name in the latest line that had one.
+    pub(super) model: Option<String>,
 }
 
 #[derive(Deserialize)]
 struct OllamaStreamLine {
+    model: Option<String>,
     error: Option<String>,
     #[serde(default)]
     message: OllamaMessage,
@@ -140,6 +143,7 @@ impl FrameParser {
         if let Some(error) = line.error {
             return Err(FrameError::Reported(error));
         }
+        self.model = line.model.or(self.model.take());
         let mut text = line.message.content.unwrap_or_default();
         text.push_str(&line.response);
         let calls = line.message.tool_calls.into_iter().flatten().map(ToolCall::from);

@@ -10,6 +10,7 @@ use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_domain::text_stream::StopStringDecoder;
+use bizra_engine::sampler::REPEAT_LAST_N;
 use reqwest::Response;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -49,6 +50,9 @@ pub struct OpenAiEventStream {
     bytes: usize,
     logprobs: Vec<TokenLogprobs>,
     stop_sequence: Option<String>,
+    token_texts: Vec<String>,
+    /// Model name in the latest chunk that had one.
+    model: Option<String>,
     /// Text that arrived in the same event as reasoning, and is emitted after it.
     pending_text: Option<String>,
     /// Matcher for the stop strings in [`ResponsePostprocessOptions::stop`]; `None` once the text has ended.
@@ -67,6 +71,8 @@ pub(crate) struct ResponsePostprocessOptions {
     pub(crate) prefill: String,
     /// Whether the whole text is a tool call, to be parsed by [`ToolCall::parse_constrained_output`].
     pub(crate) is_tool_call: bool,
+    /// Whether to return the text of each chunk, which llama.cpp sends token by token.
+    pub(crate) records_tokens: bool,
     /// Stop strings that the node matches instead of the server.
     pub(crate) stop: Vec<String>,
 }
@@ -89,6 +95,8 @@ impl OpenAiEventStream {
             bytes: 0,
             logprobs: Vec::new(),
             stop_sequence: None,
+            token_texts: Vec::new(),
+            model: None,
             pending_text: None,
             tool_call_text: String::new(),
             stops: (!options.stop.is_empty()).then(|| StopStringDecoder::new(&options.stop)),
@@ -173,6 +181,7 @@ impl OpenAiEventStream {
             self.usage = usage;
         }
         self.stop_sequence = delta.stop_sequence.or(self.stop_sequence.take());
+        self.model = delta.model.or(self.model.take());
         self.bytes += delta.text.len() + delta.reasoning.len();
         let has_call = !delta.calls.is_empty();
         self.bytes += delta.calls.into_iter().map(|call| self.calls.add(call)).sum::<usize>();
@@ -181,6 +190,9 @@ impl OpenAiEventStream {
         }
         if let Some(tokens) = delta.prompt_tokens {
             return Ok(Some(GenerationEvent::Prompt(tokens)));
+        }
+        if self.expected.records_tokens && !delta.text.is_empty() {
+            self.token_texts.push(delta.text.clone());
         }
         if self.expected.is_tool_call {
             self.tool_call_text.push_str(&delta.text);
@@ -260,7 +272,14 @@ impl OpenAiEventStream {
         let logprobs = std::mem::take(&mut self.logprobs);
         let stop_sequence = self.stop_sequence.take();
         let end = build_answer_end(finish_reason, self.usage, calls.collect());
-        GenerationEvent::End(GenerationEndEvent { logprobs, stop_sequence, ..end })
+        let (token_texts, model) = (std::mem::take(&mut self.token_texts), self.model.take());
+        GenerationEvent::End(GenerationEndEvent {
+            logprobs,
+            stop_sequence,
+            token_texts,
+            model,
+            ..end
+        })
     }
 
     /// Discards the rest of the response in the background, so that the connection can be reused.
@@ -337,6 +356,7 @@ pub(super) async fn read_complete_response(
     let end = GenerationEndEvent {
         logprobs,
         stop_sequence: rest.stopped_by.or(delta.stop_sequence),
+        model: delta.model,
         ..end
     };
     Ok([
@@ -452,6 +472,23 @@ pub(crate) fn prefill_reasoning(request: &InferenceRequest, body: &mut Map<Strin
         (last, request.prefix.as_ref().filter(|it| !it.thoughts.is_empty()))
     {
         last["reasoning_content"] = prefix.thoughts.as_str().into();
+    }
+}
+
+/// Sets llama.cpp's sampler chain to that of the built-in engine, and the penalties that `body` lacks to neutral.
+pub(super) fn pin_llama_samplers(body: &mut Map<String, Value>) {
+    for (name, value) in [
+        ("samplers", json!(["penalties", "top_k", "top_p", "min_p", "temperature"])),
+        ("mirostat", json!(0)),
+        ("dynatemp_range", json!(0)),
+        ("min_keep", json!(0)),
+        ("ignore_eos", json!(false)),
+        ("repeat_last_n", json!(REPEAT_LAST_N)),
+        ("repeat_penalty", json!(1)),
+        ("frequency_penalty", json!(0)),
+        ("presence_penalty", json!(0)),
+    ] {
+        body.entry(name).or_insert(value);
     }
 }
 

@@ -16,6 +16,7 @@ const DONE: &str = "[DONE]";
 
 /// Parsed server-sent event of a completion stream.
 #[derive(Clone, Debug, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "boxing would allocate for every chunk")]
 pub enum CompletionStreamEvent {
     /// Increment of the answer.
     Delta(ChunkDelta),
@@ -42,6 +43,8 @@ pub struct ChunkDelta {
     pub prompt_tokens: Option<usize>,
     /// The stop string that ended the text, if one did.
     pub stop_sequence: Option<String>,
+    /// Name of the model that answers, according to the server.
+    pub model: Option<String>,
 }
 
 /// Fragment of a streamed tool call, or a complete one.
@@ -139,6 +142,8 @@ impl ChunkUsage {
 #[derive(Deserialize)]
 struct RawCompletionChunk {
     choices: Option<Vec<ChunkChoice>>,
+    #[serde(default)]
+    model: Value,
     #[serde(default)]
     usage: Value,
     /// Prefill progress; a llama.cpp extension, as is `timings`.
@@ -299,6 +304,7 @@ pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
 
     let mut delta = ChunkDelta {
         usage,
+        model: serde_json::from_value(wire.model).ok().filter(|it: &String| !it.is_empty()),
         prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
         ..ChunkDelta::default()
     };

@@ -87,7 +87,7 @@ fn diagnose_peer(peer: &Value) -> DoctorFinding {
 
 #[cfg(test)]
 mod tests {
-    use bizra_domain::gossip::PeerTrouble;
+    use bizra_domain::gossip::PeerUnavailableReason;
     use serde_json::json;
 
     use super::*;
@@ -117,14 +117,14 @@ mod tests {
         let mut old = alive;
         old["agent_version"] = json!("bizra-omega/0.0.1");
         assert_eq!(found(old).0, Severity::Warn);
-        let away = |trouble: PeerTrouble| json!({ "state": "dead", "trouble": trouble });
+        let away = |trouble: PeerUnavailableReason| json!({ "state": "dead", "trouble": trouble });
         for (peer, way) in [
             (late, "clock"),
-            (away(PeerTrouble::NothingListens), "start a node"),
-            (away(PeerTrouble::NoAnswer), "port"),
-            (away(PeerTrouble::NoRoute), "same network"),
-            (away(PeerTrouble::OtherNode), "another machine"),
-            (away(PeerTrouble::Refuses), "run on that machine"),
+            (away(PeerUnavailableReason::NothingListens), "start a node"),
+            (away(PeerUnavailableReason::NoAnswer), "port"),
+            (away(PeerUnavailableReason::NoRoute), "same network"),
+            (away(PeerUnavailableReason::OtherNode), "another machine"),
+            (away(PeerUnavailableReason::Refuses), "run on that machine"),
         ] {
             let (state, remedy) = found(peer);
             assert!(state == Severity::Fail && remedy.contains(way), "{remedy}");

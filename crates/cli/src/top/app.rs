@@ -54,7 +54,8 @@ pub(super) enum Dialog {
     Help,
     /// Confirmation before injecting a fault into the named actor.
     ConfirmFault(String),
-    /// Prompt for the API token. `reason` is the error that caused it, and `actor` the target of a pending fault.
+    /// Dialog that asks for the API token. `reason` is the authentication error that opened it, and `actor` the actor
+    /// to inject a fault into once the token is entered.
     Token {
         input: LineInput,
         reason: String,

@@ -1,11 +1,11 @@
 //! Spot checks of members' answers: a suspicion score per member, and a time budget for checking.
 //!
-//! A single mismatch proves nothing: when two tokens are almost equally likely, rounding decides. So evidence
-//! accumulates in a CUSUM test (Page, Biometrika 41, 1954). Each answer that fails verification adds `MISMATCH_PENALTY` to the
-//! score, each that passes subtracts 1, down to 0, and at `FLAG_THRESHOLD` the member is flagged. That takes four mismatches
-//! in a row, or a sustained mismatch rate of at least one fifth.
+//! A single mismatch proves nothing, so evidence accumulates in a CUSUM test (Page, Biometrika 41, 1954). Each checked
+//! answer adds its log-likelihood ratio to the score, which never falls below 0, and at `FLAG_THRESHOLD` the member is
+//! flagged. Short answers thus add up, while an answer counts at most 4 against a member and 1 for it: flagging takes
+//! at least four answers, and a member that cheats in over a fifth of them cannot hide behind the others.
 //!
-//! | mismatch rate | answers checked | probability of being flagged |
+//! | answers that count 4 (the others count -1) | answers checked | probability of being flagged |
 //! |---|---|---|
 //! | 1 % (an honest member) | 10,000 | 0.02 % |
 //! | 2 % (an honest member) | 10,000 | 0.4 % |
@@ -16,12 +16,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::inference::fit::AnswerPlausibilityScore;
+use crate::inference::check::REFUSAL_LOG_RATIO;
 
-/// Points added to a peer's suspicion score for each answer that fails a spot check.
-const MISMATCH_PENALTY: u32 = 4;
+/// Most that one answer adds to a peer's suspicion score.
+const EVIDENCE_MAX: f64 = 4.0;
+/// Most that one answer subtracts from a peer's suspicion score.
+const CREDIT_MAX: f64 = 1.0;
 /// Suspicion score at which a peer is flagged as not running the model that it claims.
-const FLAG_THRESHOLD: u32 = 16;
+const FLAG_THRESHOLD: f64 = 16.0;
 
 /// Number of answers from a new peer that are all verified before random spot checks begin. Every answer of a suspect
 /// peer is verified too.
@@ -31,31 +33,23 @@ const FIRST_CHECKS: u64 = 10;
 /// answers.
 const SAMPLE_RATE: f64 = 0.1;
 
-/// Minimum tokens in an answer for a spot check to count; in shorter ones a single near tie between tokens dominates.
-const TOKENS_MIN: usize = 8;
-
 /// Number of a peer's failed answers that are remembered, so that a repeated one counts once.
 const COUNTED_MAX: usize = 16;
 
-/// Maximum size of an envelope retained as evidence, in bytes.
+/// Maximum size of a bundle retained as evidence, in bytes.
 const EVIDENCE_BYTES_MAX: usize = 64 << 10;
 
-/// Whether an answer as a whole matches the model, tolerating an outlier token; `None` for fewer than 8 tokens.
-pub fn answer_matches_model(score: &AnswerPlausibilityScore, temperature: f64) -> Option<bool> {
-    (score.tokens >= TOKENS_MIN).then(|| score.matches_model_on_average(temperature))
-}
-
 /// Results of spot-checking whether one peer's answers come from the model that it claims.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SpotCheckRecord {
     /// Number of answers checked.
     pub checked: u64,
     /// Number of answers that the named model did not generate.
     pub mismatched: u64,
-    suspicion: u32,
+    suspicion: f64,
     /// Digests of the latest answers (with their prompts) that failed a spot check, used to recognize repeated reports.
     counted: Vec<String>,
-    /// Signed envelope of the member's last answer that failed a spot check, unless it exceeds 64 KiB.
+    /// Bundle with the signed envelope of the member's last answer that failed a spot check, unless it exceeds 64 KiB.
     pub evidence: Option<String>,
 }
 
@@ -70,44 +64,44 @@ impl SpotCheckRecord {
         let Self { checked, mismatched, .. } = self;
         self.is_flagged().then(|| {
             format!(
-                "{mismatched} of its {checked} checked answers did not come from the model that they name; \
-                 run bizra forgive to use it again"
+                "its answers do not come from the model that they name ({mismatched} of {checked} failed a check by \
+                 themselves); run bizra forgive to use it again"
             )
         })
     }
 
     /// Reputation from 1 (no suspicion) to 0 (flagged).
     pub fn reputation(&self) -> f64 {
-        1.0 - f64::from(self.suspicion.min(FLAG_THRESHOLD)) / f64::from(FLAG_THRESHOLD)
+        1.0 - self.suspicion.min(FLAG_THRESHOLD) / FLAG_THRESHOLD
     }
 
     /// Whether to check the next answer. `random_fraction` is a random number from 0 to 1, which makes checks unpredictable.
     pub fn should_check_next(&self, random_fraction: f64) -> bool {
-        let is_suspect = self.suspicion > 0 && !self.is_flagged();
+        let is_suspect = self.suspicion >= CREDIT_MAX && !self.is_flagged();
         is_suspect || self.checked < FIRST_CHECKS || random_fraction < SAMPLE_RATE
     }
 
-    /// Records whether a spot-checked answer came from the model that the peer claimed.
+    /// Records the log-likelihood ratio of a spot-checked answer, which is positive if it speaks against the peer.
     ///
-    /// `digest` identifies the answer and its prompt, so that a repeated mismatch counts once. `envelope` proves who
+    /// `digest` identifies the answer and its prompt, so that a repeated mismatch counts once. `bundle` proves who
     /// produced the answer.
-    pub fn record_result(&mut self, is_claimed_model: bool, digest: String, envelope: &str) {
-        if self.is_flagged() || (!is_claimed_model && self.counted.contains(&digest)) {
+    pub fn record_result(&mut self, log_likelihood_ratio: f64, digest: String, bundle: &str) {
+        let is_against = log_likelihood_ratio > 0.0;
+        if self.is_flagged() || (is_against && self.counted.contains(&digest)) {
             return;
         }
         self.checked += 1;
-        if is_claimed_model {
-            self.suspicion = self.suspicion.saturating_sub(1);
+        self.mismatched += u64::from(log_likelihood_ratio >= REFUSAL_LOG_RATIO);
+        self.suspicion =
+            (self.suspicion + log_likelihood_ratio.clamp(-CREDIT_MAX, EVIDENCE_MAX)).max(0.0);
+        if !is_against {
             return;
         }
-        self.mismatched += 1;
-        self.suspicion += MISMATCH_PENALTY;
         self.counted.push(digest);
         if self.counted.len() > COUNTED_MAX {
             self.counted.remove(0);
         }
-        self.evidence =
-            (1..=EVIDENCE_BYTES_MAX).contains(&envelope.len()).then(|| envelope.to_owned());
+        self.evidence = (1..=EVIDENCE_BYTES_MAX).contains(&bundle.len()).then(|| bundle.to_owned());
     }
 }
 
@@ -160,7 +154,7 @@ mod tests {
             let mut next = [0.0; FLAG_THRESHOLD as usize];
             for (suspicion, probability) in at.into_iter().enumerate() {
                 next[suspicion.saturating_sub(1)] += probability * (1.0 - rate);
-                match next.get_mut(suspicion + MISMATCH_PENALTY as usize) {
+                match next.get_mut(suspicion + EVIDENCE_MAX as usize) {
                     Some(more) => *more += probability * rate,
                     None => found += probability * rate,
                 }
@@ -171,22 +165,10 @@ mod tests {
     }
 
     #[test]
-    fn one_odd_token_in_a_long_answer_is_not_held_against_a_member() {
-        let odd = AnswerPlausibilityScore {
-            tokens: 500,
-            possible: 499,
-            mean_gap: 0.02,
-            largest_gap: 10.0,
-            deviation: 0.0,
-        };
-        assert_eq!(answer_matches_model(&odd, 0.0), Some(true));
-        assert_eq!(
-            answer_matches_model(
-                &AnswerPlausibilityScore { possible: 350, mean_gap: 0.2, ..odd },
-                0.0
-            ),
-            Some(false)
-        );
+    fn weak_evidence_adds_up_over_short_answers() {
+        let mut record = SpotCheckRecord::default();
+        (0..11).for_each(|number| record.record_result(1.5, number.to_string(), "{}"));
+        assert_eq!((record.mismatched, record.is_flagged()), (0, true));
     }
 
     #[test]
@@ -201,7 +183,7 @@ mod tests {
     fn the_same_answer_counts_against_a_member_once() {
         let mut record = SpotCheckRecord::default();
         for _ in 0..100 {
-            record.record_result(false, "the same".to_owned(), "{}");
+            record.record_result(50.0, "the same".to_owned(), "{}");
         }
         assert_eq!((record.mismatched, record.is_flagged()), (1, false));
         assert_eq!(record.evidence.as_deref(), Some("{}"));
@@ -227,7 +209,7 @@ mod tests {
         ) {
             let mut record = SpotCheckRecord::default();
             for (number, is_own) in answers.iter().enumerate() {
-                record.record_result(*is_own, number.to_string(), "{}");
+                record.record_result(if *is_own { -50.0 } else { 50.0 }, number.to_string(), "{}");
                 prop_assert!(record.counted.len() <= COUNTED_MAX);
                 prop_assert!((0.0..=1.0).contains(&record.reputation()));
                 prop_assert!(!record.is_flagged() || record.mismatched >= 4);

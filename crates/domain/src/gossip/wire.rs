@@ -5,6 +5,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::Signature;
+use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -195,6 +196,9 @@ pub struct PeerInferenceRequest {
     /// earlier versions fail on them.
     #[serde(default)]
     pub can_continue: bool,
+    /// Salt for the envelope's `prompt_hash`; earlier versions send none and ignore it.
+    #[serde(default)]
+    pub salt: Option<Salt>,
 }
 
 /// A frame of the response stream to a [`PeerInferenceRequest`].

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::inference::fairness::RecentClientUsage;
-use crate::rate::ClientAddr;
+use crate::rate::ClientIdentity;
 
 /// Concurrency and queue limits of one backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub struct AdmissionController {
     running: usize,
     waiting: usize,
     /// Per-client queues, in round-robin order. None is empty.
-    turns: VecDeque<(ClientAddr, VecDeque<QueueTicket>)>,
+    turns: VecDeque<(ClientIdentity, VecDeque<QueueTicket>)>,
     /// Moving average of the service time, in seconds; `None` before the first sample.
     service_s: Option<f64>,
     tickets: u64,
@@ -74,7 +74,7 @@ impl AdmissionController {
     }
 
     /// Admits, queues or sheds a request of `client` whose deadline is `remaining` from now.
-    pub fn admit(&mut self, client: ClientAddr, remaining: Duration) -> AdmissionOutcome {
+    pub fn admit(&mut self, client: ClientIdentity, remaining: Duration) -> AdmissionOutcome {
         if self.running < self.rules.parallel && self.waiting == 0 {
             self.running += 1;
             return AdmissionOutcome::Admitted;
@@ -143,7 +143,7 @@ impl AdmissionController {
     }
 
     /// Estimates the queueing delay for a new request of `client`; `None` if no service time is known yet.
-    pub fn estimated_wait(&self, client: ClientAddr) -> Option<Duration> {
+    pub fn estimated_wait(&self, client: ClientIdentity) -> Option<Duration> {
         if self.running < self.rules.parallel && self.waiting == 0 {
             return Some(Duration::ZERO);
         }
@@ -181,7 +181,7 @@ impl AdmissionController {
     }
 
     /// Number of queued requests ahead of a new request of `client`.
-    fn queued_ahead_of_client(&self, client: ClientAddr) -> usize {
+    fn queued_ahead_of_client(&self, client: ClientIdentity) -> usize {
         let turn = self.turns.iter().position(|(known, _)| *known == client);
         let place = turn.map_or(0, |turn| self.turns[turn].1.len());
         self.queued_ahead_of_position(turn.unwrap_or(self.turns.len()), place)
@@ -198,14 +198,14 @@ impl AdmissionController {
     }
 
     /// Whether a new request would miss its deadline.
-    fn would_miss_deadline(&self, client: ClientAddr, remaining: Duration) -> bool {
+    fn would_miss_deadline(&self, client: ClientIdentity, remaining: Duration) -> bool {
         let Some(service) = self.service_s else { return false };
         let wait = self.estimated_wait(client).unwrap_or(Duration::MAX);
         wait.as_secs_f64() + service > remaining.as_secs_f64()
     }
 
     /// Evicts the newest request from the longest queue, unless that queue would end up shorter than that of `client`.
-    fn evict_from_longest_queue(&mut self, client: ClientAddr) -> Option<QueueTicket> {
+    fn evict_from_longest_queue(&mut self, client: ClientIdentity) -> Option<QueueTicket> {
         let mine = self.turns.iter().find(|(known, _)| *known == client);
         let mine = mine.map_or(0, |(_, tickets)| tickets.len());
         let greediest = self.turns.iter_mut().max_by_key(|(_, tickets)| tickets.len());
@@ -224,8 +224,8 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3600);
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn client(number: u32) -> ClientAddr {
-        ClientAddr::V4(number)
+    fn client(number: u32) -> ClientIdentity {
+        ClientIdentity::V4(number)
     }
 
     fn door(parallel: usize, waiting_max: usize) -> AdmissionController {

@@ -105,6 +105,10 @@ pub struct GenerationEndEvent {
     pub stop_sequence: Option<String>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
+    /// Text of each generated token, if a node's own engine followed a schema.
+    pub token_texts: Vec<String>,
+    /// Model name in a server's response.
+    pub model: Option<String>,
 }
 
 impl GenerationEndEvent {
@@ -119,6 +123,8 @@ impl GenerationEndEvent {
             logprobs: Vec::new(),
             stop_sequence: None,
             vectors: Vec::new(),
+            token_texts: Vec::new(),
+            model: None,
         }
     }
 

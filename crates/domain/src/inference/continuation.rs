@@ -85,7 +85,7 @@ impl AnswerPrefix {
         }
     }
 
-    /// Digest of text and reasoning, which identifies the prefix in the envelope of a continuation.
+    /// Unsalted digest of text and reasoning, as earlier versions signed it for a continuation.
     pub fn digest(&self) -> Digest {
         let Self { text, thoughts, .. } = self;
         let named = format!("inference-prefix-v1:{}:{thoughts}{text}", thoughts.len());
@@ -123,6 +123,12 @@ impl InferenceRequest {
         let is_grammar = matches!(self.format.as_deref(), Some(AnswerFormat::Grammar(_)));
         self.is_plain_text()
             || self.form == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
+    }
+
+    /// Whether the answer is generated text for which random numbers may be drawn.
+    pub fn is_sampled(&self) -> bool {
+        let is_text = self.form != InferenceRequestKind::Decision && !self.form.is_encoder_task();
+        is_text && self.sampling.temperature != Some(0.0)
     }
 
     /// Whether a replay is likely to give the same tokens: sampling is greedy or seeded.

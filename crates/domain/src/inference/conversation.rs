@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::inference::InferenceRequest;
-use crate::inference::egress::{EditText, edit_json_text};
+use crate::inference::egress::{TextEditFn, edit_json_text};
 use crate::inference::image::Image;
 use crate::inference::tools::ToolCall;
 
@@ -158,7 +158,7 @@ impl ChatTurn {
     }
 
     /// Calls `edit` for every text of the message; see [`InferenceRequest::for_each_outbound_text_mut`].
-    pub(super) fn edit_texts(&mut self, edit: &mut EditText<'_>) {
+    pub(super) fn edit_texts(&mut self, edit: &mut TextEditFn<'_>) {
         edit(None, &mut self.text);
         edit(None, &mut self.reasoning);
         self.calls.iter_mut().for_each(|call| edit_json_text(&mut call.arguments, edit));
@@ -340,16 +340,7 @@ impl InferenceRequest {
         (!texts.is_empty()).then(|| texts.join(EMPTY_LINE))
     }
 
-    /// Digest of the reasoning in the conversation history; `None` if there is none. The hashed text is
-    /// `inference-reasoning-v1:` followed by a JSON array with one string per turn. It is separate from
-    /// [`Self::history_digest`], which must stay compatible with peers on older versions.
-    pub fn reasoning_digest(&self) -> Option<Digest> {
-        let all = || self.history.iter().map(ChatTurn::reasoning);
-        let named = || format!("inference-reasoning-v1:{}", Value::from_iter(all()));
-        all().any(|it| !it.is_empty()).then(|| domain_separated_digest(named().as_bytes()))
-    }
-
-    /// Digest of the chat history, as recorded in the answer's envelope; `None` if there is no history.
+    /// Unsalted digest of the chat history, as earlier versions signed it; `None` if there is no history.
     ///
     /// It is the domain-separated digest of `inference-history-v1:` and the canonical JSON of the turns,
     /// `[{"role":"user","text":"..."},...]`. Where present, a turn also has `calls`, `call_id`, and the digests of its

@@ -63,7 +63,7 @@ fn is_patch_command(command: &str) -> bool {
 }
 
 /// Callback that edits one text in place. For a JSON value it also gets the object key.
-pub type EditText<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
+pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
 
 impl InferenceRequest {
     /// Whether `value` occurs in any message, reasoning or tool call of the request.
@@ -76,7 +76,7 @@ impl InferenceRequest {
 
     /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON. Skips images, ids
     /// and tool names.
-    pub fn for_each_outbound_text_mut(&mut self, edit: &mut EditText<'_>) {
+    pub fn for_each_outbound_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
         if self.form.is_encoder_task() || self.form == InferenceRequestKind::Decision {
             edit_json_text(&mut self.prompt, edit);
         } else {
@@ -110,7 +110,7 @@ impl InferenceRequest {
 }
 
 /// Edits the strings in a JSON text, or the whole text if it is not JSON. Unchanged JSON keeps its formatting.
-pub fn edit_json_text(text: &mut String, edit: &mut EditText<'_>) {
+pub fn edit_json_text(text: &mut String, edit: &mut TextEditFn<'_>) {
     let Ok(before) = serde_json::from_str::<Value>(text) else { return edit(None, text) };
     let mut after = before.clone();
     edit_json_strings(None, &mut after, edit);
@@ -119,7 +119,7 @@ pub fn edit_json_text(text: &mut String, edit: &mut EditText<'_>) {
     }
 }
 
-fn edit_json_strings(key: Option<&str>, value: &mut Value, edit: &mut EditText<'_>) {
+fn edit_json_strings(key: Option<&str>, value: &mut Value, edit: &mut TextEditFn<'_>) {
     match value {
         Value::String(text) => edit(key, text),
         Value::Number(number) => {

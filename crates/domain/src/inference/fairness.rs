@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use crate::rate::ClientAddr;
+use crate::rate::ClientIdentity;
 
 /// Factor by which all clients' past usage decays with each request. A client that had the node to itself thus yields
 /// to a newcomer for at most about twenty requests of similar size.
@@ -18,7 +18,7 @@ const EVICT_AFTER_REQUESTS: u64 = 1024;
 pub struct RecentClientUsage {
     requests: u64,
     /// Per client: the sequence number of its last request, and its usage of each backend at that time.
-    clients: HashMap<ClientAddr, (u64, BTreeMap<usize, f64>)>,
+    clients: HashMap<ClientIdentity, (u64, BTreeMap<usize, f64>)>,
 }
 
 fn decay_factor(requests: u64) -> f64 {
@@ -28,7 +28,7 @@ fn decay_factor(requests: u64) -> f64 {
 impl RecentClientUsage {
     /// Records a finished request. `cost` is the seconds for which it held a slot, divided by the backend's slot count
     /// and by the client's priority.
-    pub fn record_request_cost(&mut self, client: ClientAddr, backend: usize, cost: f64) {
+    pub fn record_request_cost(&mut self, client: ClientIdentity, backend: usize, cost: f64) {
         self.requests += 1;
         if self.requests.is_multiple_of(EVICT_AFTER_REQUESTS) {
             self.clients.retain(|_, (last, _)| self.requests - *last < EVICT_AFTER_REQUESTS);
@@ -41,7 +41,7 @@ impl RecentClientUsage {
     }
 
     /// A client's highest recent usage of any one backend (its dominant share); 0 without recent usage.
-    pub fn dominant_share(&self, client: ClientAddr) -> f64 {
+    pub fn dominant_share(&self, client: ClientIdentity) -> f64 {
         let Some((last, used)) = self.clients.get(&client) else { return 0.0 };
         used.values().copied().fold(0.0, f64::max) * decay_factor(self.requests - last)
     }
@@ -63,7 +63,7 @@ mod tests {
         ) {
             let mut door = AdmissionController::new(AdmissionRules { parallel: 1, waiting_max: 8 });
             let (mut shares, mut waiting, mut had) = (RecentClientUsage::default(), HashMap::new(), vec![0.0; clients.len()]);
-            let addr = |who: usize| ClientAddr::V6(who as u64);
+            let addr = |who: usize| ClientIdentity::V6(who as u64);
             let mut coming: Vec<_> = [0].into_iter().chain(0..clients.len()).collect();
             for _ in 0..500 {
                 for who in coming.drain(..) {
@@ -85,11 +85,11 @@ mod tests {
     #[test]
     fn only_the_backend_that_a_client_uses_most_counts_and_old_clients_are_forgotten() {
         let (mut shares, [spread, narrow]) =
-            (RecentClientUsage::default(), [1, 2].map(ClientAddr::V4));
+            (RecentClientUsage::default(), [1, 2].map(ClientIdentity::V4));
         shares.record_request_cost(narrow, 0, 2.0);
         (0..3).for_each(|backend| shares.record_request_cost(spread, backend, 1.0));
         assert!(shares.dominant_share(spread) < shares.dominant_share(narrow));
-        (0..10_000).for_each(|it| shares.record_request_cost(ClientAddr::V6(it), 0, 1.0));
+        (0..10_000).for_each(|it| shares.record_request_cost(ClientIdentity::V6(it), 0, 1.0));
         assert!(shares.clients.len() <= 2048);
     }
 }

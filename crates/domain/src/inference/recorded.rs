@@ -1,263 +1,296 @@
-//! Reconstruction of a request from the signed envelope of its answer, for replay and verification.
-//!
-//! An envelope has the parameters and the text, but only hashes of the prompt, the system prompt and the history. The
-//! caller of a replay has to supply those.
+//! Conversion between a request and its record in an envelope: the question, of which only a hash is signed, and the
+//! parameters.
 
+use bizra_proof::answer::{AnswerPayload, GenerationSettings, SignedToolCall};
 use bizra_proof::digest::domain_separated_digest;
-use serde_json::Value;
+use bizra_proof::json::to_canonical_bytes;
+use bizra_proof::question::{Question, QuestionMessage, QuestionTool, Salt};
+use serde_json::{Map, Value, json};
 
-use crate::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
-use crate::inference::fit::ClaimedModelOutput;
-use crate::inference::logprobs::LogprobsOptions;
-use crate::inference::request::EFFORTS;
-use crate::inference::route::PromptComplexity;
-use crate::inference::{
-    FinishReason, InferenceRequest, ModelLoadOptions, Sampling, TEMPERATURE_DEFAULT,
-};
+use crate::inference::continuation::AnswerPrefix;
+use crate::inference::conversation::{ChatMessageRef, ChatTurn, InferenceRequestKind, Role};
+use crate::inference::request::{RawInferenceRequest, RequestLimits};
+use crate::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
+use crate::inference::{FinishReason, GenerationResult, InferenceRequest, Sampling};
 
-/// An answer with its sampling parameters, as recorded in its signed envelope.
-#[derive(Clone, Debug, PartialEq)]
-pub struct RecordedAnswer {
-    /// Digest of the model's files.
-    pub model_digest: String,
-    /// Engine and build that generated the text; `None` in envelopes of earlier versions.
-    pub engine: Option<String>,
-    /// Generated text.
-    pub text: String,
-    /// Byte offsets in the text at which generation was resumed after an interruption, in order.
-    pub resume_offsets: Vec<usize>,
-    prompt_hash: String,
-    system_hash: Option<String>,
-    history_hash: Option<String>,
-    prompt_role: Role,
-    form: InferenceRequestKind,
-    max_tokens: usize,
-    logprobs: Option<LogprobsOptions>,
-    sampling: Sampling,
-    reasoning_effort: Option<&'static str>,
-    stop: Vec<String>,
-    is_ended: bool,
+/// Payload fields with which earlier versions identified a request, besides `prompt_hash`.
+const UNSALTED_FIELDS: [&str; 6] =
+    ["system_hash", "history_hash", "tools_hash", "format_hash", "suffix_hash", "prefix_hash"];
+
+impl From<&ToolCall> for SignedToolCall {
+    fn from(call: &ToolCall) -> Self {
+        let ToolCall { id, name, arguments } = call.clone();
+        Self { arguments, id, name }
+    }
 }
 
-/// Original inputs of a request, supplied for a replay and checked against the hashes in the envelope.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OriginalRequestInput {
-    /// Prompt text of the original request.
-    pub prompt: String,
-    /// System prompt.
-    pub system: Option<String>,
-    /// Messages between the system prompt and the prompt.
-    pub history: Vec<ChatTurn>,
+impl From<&SignedToolCall> for ToolCall {
+    fn from(call: &SignedToolCall) -> Self {
+        let SignedToolCall { arguments, id, name } = call.clone();
+        Self { id, name, arguments }
+    }
 }
 
-/// Reason why an answer cannot be replayed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum AnswerReplayError {
-    /// The envelope is not that of an inference answer: this field is missing or invalid.
-    #[error("not the envelope of an answer: field {0} is missing or invalid")]
-    NotAnAnswer(&'static str),
-    /// The answer came from a model server of this tier, not from a node's engine.
-    #[error("the answer came from tier {0}; only answers from a node's own engine can be replayed")]
-    ForeignEngine(String),
-    /// The answer was sampled at this temperature without a seed.
-    #[error("temperature is {0} and no seed is recorded, so the answer cannot be reproduced")]
-    Unseeded(String),
-    /// The answer depends on an input other than texts and parameters.
-    #[error("the original request included {0}, which replay does not support")]
-    UnsupportedInput(&'static str),
-    /// A supplied input does not match its hash in the envelope.
-    #[error("{0} does not match the hash in the proof")]
-    HashMismatch(&'static str),
-}
-
-impl RecordedAnswer {
-    /// Parses the envelope payload of a reproducible answer.
-    ///
-    /// # Errors
-    /// When a node's engine could not reproduce the answer.
-    pub fn parse_replayable(payload: &Value) -> Result<Self, AnswerReplayError> {
-        let recorded = Self::parse(payload)?;
-        let Sampling { temperature, seed, .. } = recorded.sampling;
-        if temperature != Some(0.0) && seed.is_none() {
-            let temperature = temperature.unwrap_or(TEMPERATURE_DEFAULT);
-            return Err(AnswerReplayError::Unseeded(temperature.to_string()));
-        }
-        Ok(recorded)
+impl InferenceRequest {
+    /// Returns the form in which an envelope records the `digest` of a result that depends on the question. Unsalted, it
+    /// would confirm a guess of the question.
+    pub fn salted_digest(&self, digest: &str) -> String {
+        self.salt.map_or_else(|| digest.to_owned(), |salt| salt.hash(digest))
     }
 
-    /// Parses an envelope payload, also of an answer sampled without a seed, which can be checked but not reproduced.
-    ///
-    /// # Errors
-    /// When the answer did not come from a node's engine, or depends on more than texts.
-    pub fn parse(payload: &Value) -> Result<Self, AnswerReplayError> {
-        let text = |key: &'static str| {
-            let text = payload[key].as_str().map(str::to_owned);
-            text.ok_or(AnswerReplayError::NotAnAnswer(key))
+    /// Returns everything that the model reads, in the form that an envelope hashes.
+    pub fn to_question(&self) -> Question {
+        let message = |it: ChatMessageRef<'_>| QuestionMessage {
+            call_id: it.call_id.map(str::to_owned),
+            calls: it.calls.iter().map(Into::into).collect(),
+            images: it.images.iter().map(|image| image.digest().to_hex()).collect(),
+            reasoning: it.reasoning.to_owned(),
+            ..QuestionMessage::new(it.role.as_str(), it.text)
         };
-        if payload["type"] != "inference" {
-            return Err(AnswerReplayError::NotAnAnswer("type"));
+        let tool = |it: &Tool| QuestionTool {
+            description: it.description.clone(),
+            name: it.name.clone(),
+            parameters: it.parameters.to_string(),
+        };
+        let (grammar, schema) = match self.format.as_deref() {
+            None => (None, None),
+            Some(AnswerFormat::Grammar(grammar)) => (Some(grammar.clone()), None),
+            Some(AnswerFormat::JsonObject) => (None, Some(String::new())),
+            Some(AnswerFormat::JsonSchema(schema)) => (None, Some(schema.to_string())),
+        };
+        let tools = self.tools.as_deref();
+        Question {
+            answer_prefix: self.prefix.as_ref().map(|it| QuestionMessage {
+                reasoning: it.thoughts.clone(),
+                ..QuestionMessage::new(Role::Assistant.as_str(), &it.text)
+            }),
+            grammar,
+            messages: self.messages().map(message).collect(),
+            parallel_tool_calls: tools.and_then(|it| it.is_parallel),
+            requires_tool_call: tools.is_some_and(|it| it.must_call),
+            schema,
+            suffix: self.suffix.clone(),
+            tools: tools.iter().flat_map(|it| &it.tools).map(tool).collect(),
         }
-        let tier = text("tier")?;
-        // A member's own engines name a model by its BLAKE3 digest, too.
-        if tier != "Edge"
-            && !(tier == "Pool" && text("model_digest").is_ok_and(|it| it.starts_with("blake3:")))
-        {
-            return Err(AnswerReplayError::ForeignEngine(tier));
-        }
-        for (key, what) in [
-            ("tools_hash", "tools"),
-            ("format_hash", "a response format"),
-            ("image_hashes", "images"),
-            ("prefix_hash", "an answer prefix"),
-        ] {
-            if payload.get(key).is_some() {
-                return Err(AnswerReplayError::UnsupportedInput(what));
-            }
-        }
-        for (form, what) in [
-            (InferenceRequestKind::Decision, "typed questions"),
-            (InferenceRequestKind::Infill, "a suffix"),
-            (InferenceRequestKind::Embedding, "texts to embed"),
-            (InferenceRequestKind::Rerank, "documents to rank"),
-        ] {
-            if payload["form"] == form.as_str() {
-                return Err(AnswerReplayError::UnsupportedInput(what));
-            }
-        }
-        let asked = &payload["parameters"];
-        // Replay an answer that timed out only up to its recorded length.
-        let length = match payload["finish_reason"].as_str() {
-            Some(reason) if reason == FinishReason::Timeout.as_str() => {
-                &payload["completion_tokens"]
-            }
-            _ => &asked["max_tokens"],
+    }
+
+    /// Returns a payload with the fields that describe this request: its hash, kind and parameters.
+    pub fn to_payload(&self) -> AnswerPayload {
+        let Sampling {
+            temperature,
+            top_p,
+            seed,
+            top_k,
+            min_p,
+            repeat_penalty,
+            frequency_penalty,
+            presence_penalty,
+            ref logit_bias,
+        } = self.sampling;
+        let (prompt_hash, other) = match self.salt {
+            Some(salt) => (self.to_question().salted_hash(salt), Map::new()),
+            None => self.unsalted_hashes(),
         };
-        let max_tokens = length.as_u64().and_then(|count| count.try_into().ok());
-        let temperature = asked["temperature"].as_f64();
-        let seed = asked["seed"].as_u64();
-        let stop = match &asked["stop"] {
-            Value::Array(stop) => {
-                stop.iter().map(|text| text.as_str().map(str::to_owned)).collect()
-            }
-            _ => None,
-        };
-        let form = match payload.get("form").map(Value::as_str) {
-            None => InferenceRequestKind::Chat,
-            Some(Some(form)) if form == InferenceRequestKind::Completion.as_str() => {
-                InferenceRequestKind::Completion
-            }
-            Some(_) => return Err(AnswerReplayError::NotAnAnswer("form")),
-        };
-        let prompt_role = match payload.get("prompt_role") {
-            None => Some(Role::User),
-            Some(role) => role.as_str().and_then(Role::from_name),
-        };
-        let number = |name: &str| asked[name].as_f64();
-        let top = asked["top_logprobs"].as_u64().and_then(|count| count.try_into().ok());
-        let has_prompt = asked["prompt_logprobs"] == true;
-        let effort = asked["reasoning_effort"].as_str();
-        let sizes = payload["parts"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|it| it["text_bytes"].as_u64());
-        let mut seams: Vec<usize> = sizes
-            .scan(0_usize, |end, bytes| {
-                *end = end.saturating_add(usize::try_from(bytes).ok()?);
-                Some(*end)
-            })
-            .collect();
-        seams.pop();
-        Ok(Self {
-            resume_offsets: seams,
-            model_digest: text("model_digest")?,
-            engine: payload["engine"].as_str().map(str::to_owned),
-            text: text("text")?,
-            prompt_hash: text("prompt_hash")?,
-            system_hash: payload["system_hash"].as_str().map(str::to_owned),
-            history_hash: payload["history_hash"].as_str().map(str::to_owned),
-            prompt_role: prompt_role.ok_or(AnswerReplayError::NotAnAnswer("prompt_role"))?,
-            form,
-            max_tokens: max_tokens
-                .ok_or(AnswerReplayError::NotAnAnswer("parameters.max_tokens"))?,
-            logprobs: top.map(|top| LogprobsOptions { top, has_prompt }),
-            sampling: Sampling {
+        AnswerPayload {
+            prompt_hash,
+            other,
+            form: self.signed_form(),
+            parameters: GenerationSettings {
+                max_tokens: self.max_tokens,
                 temperature,
-                top_p: number("top_p"),
+                top_k,
+                top_p,
+                min_p,
                 seed,
-                top_k: asked["top_k"].as_u64().and_then(|count| count.try_into().ok()),
-                min_p: number("min_p"),
-                repeat_penalty: number("repeat_penalty"),
-                frequency_penalty: number("frequency_penalty"),
-                presence_penalty: number("presence_penalty"),
-                logit_bias: serde_json::from_value(asked["logit_bias"].clone()).unwrap_or_default(),
+                repeat_penalty,
+                frequency_penalty,
+                presence_penalty,
+                logit_bias: logit_bias
+                    .iter()
+                    .map(|(token, bias)| (token.to_string(), *bias))
+                    .collect(),
+                stop: self.stop.clone(),
+                model: self.model.clone(),
+                top_logprobs: self.logprobs.map(|it| it.top),
+                prompt_logprobs: self.logprobs.is_some_and(|it| it.has_prompt),
+                reasoning_effort: self.reasoning_effort.map(str::to_owned),
             },
-            reasoning_effort: EFFORTS.into_iter().find(|word| effort == Some(word)),
-            stop: stop.ok_or(AnswerReplayError::NotAnAnswer("parameters.stop"))?,
-            is_ended: payload["finish_reason"] == FinishReason::Stop.as_str(),
-        })
+            ..AnswerPayload::default()
+        }
     }
 
-    /// Converts the answer into the input of a check of whether a model generated it.
-    pub fn to_claimed_answer(&self) -> ClaimedModelOutput {
-        // With stop sequences, the model may not have ended the answer itself.
-        let is_ended = self.is_ended && self.stop.is_empty();
-        ClaimedModelOutput { text: self.text.clone(), is_ended }
+    fn signed_form(&self) -> Option<String> {
+        (self.form != InferenceRequestKind::Chat).then(|| self.form.as_str().to_owned())
     }
 
-    /// Rebuilds the request from the recorded parameters and the supplied inputs.
+    /// Returns the `prompt_hash` and the other hashes of earlier versions, which their envelopes have and their nodes
+    /// expect.
+    fn unsalted_hashes(&self) -> (String, Map<String, Value>) {
+        let hash = |text: &str| domain_separated_digest(text.as_bytes());
+        let digests = [
+            self.system.as_deref().map(hash),
+            self.history_digest().ok().flatten(),
+            self.tools.as_ref().map(|it| it.digest()),
+            self.format.as_ref().map(|it| it.digest()),
+            self.suffix.as_deref().map(hash),
+            self.prefix.as_ref().map(|it| it.digest()),
+        ];
+        let fields = UNSALTED_FIELDS.into_iter().zip(digests);
+        let fields = fields.filter(|(name, digest)| digest.is_some() || *name == "system_hash");
+        (
+            hash(&self.prompt).to_hex(),
+            fields.map(|(name, digest)| (name.to_owned(), json!(digest))).collect(),
+        )
+    }
+
+    /// Whether `payload` answers this request's question. A salted payload needs the right [`Self::salt`].
+    pub fn is_answered_by(&self, payload: &AnswerPayload) -> bool {
+        if payload.form != self.signed_form() {
+            return false;
+        }
+        if payload.is_salted() {
+            return self
+                .salt
+                .is_some_and(|salt| self.to_question().salted_hash(salt) == payload.prompt_hash);
+        }
+        let (prompt_hash, others) = self.unsalted_hashes();
+        let field = |fields: &Map<String, Value>, name| {
+            to_canonical_bytes(fields.get(name).unwrap_or(&Value::Null))
+        };
+        prompt_hash == payload.prompt_hash
+            && UNSALTED_FIELDS
+                .into_iter()
+                .all(|name| field(&others, name) == field(&payload.other, name))
+    }
+
+    /// Rebuilds the request for `question` with the parameters in `payload`, without images. The seed is dropped unless
+    /// the payload [`has_replayable_seed`].
     ///
     /// # Errors
-    /// [`AnswerReplayError::HashMismatch`] when an input does not match its hash.
-    pub fn rebuild_request(
-        &self,
-        original_input: OriginalRequestInput,
-    ) -> Result<InferenceRequest, AnswerReplayError> {
-        let hash = |text: &str| domain_separated_digest(text.as_bytes()).to_hex();
-        if hash(&original_input.prompt) != self.prompt_hash {
-            return Err(AnswerReplayError::HashMismatch("the prompt"));
-        }
-        // Drop a blank system prompt, as validation did for the original request.
-        let system = original_input.system.filter(|text| !text.trim().is_empty());
-        if system.as_deref().map(hash) != self.system_hash {
-            return Err(AnswerReplayError::HashMismatch("the system prompt"));
-        }
-        let request = InferenceRequest {
-            // A replay names its model.
-            complexity: PromptComplexity::Simple,
-            prompt: original_input.prompt,
-            prompt_role: self.prompt_role,
-            call_id: None,
-            images: Vec::new(),
-            tools: None,
-            format: None,
-            system,
-            history: original_input.history,
-            may_omit_images: false,
-            never_external: false,
-            is_outbound: false,
-            anthropic: None,
-            form: self.form,
-            max_tokens: self.max_tokens,
-            logprobs: self.logprobs,
-            sampling: self.sampling.clone(),
-            reasoning_effort: self.reasoning_effort,
-            stop: self.stop.clone(),
-            tier: None,
-            model: None,
-            is_from_peer: false,
-            suffix: None,
-            prefix: None,
-            load: ModelLoadOptions::default(),
-            cache_salt: None,
-            is_streamed: false,
-            backend: None,
+    /// A description of the problem, if the question or a parameter is invalid.
+    pub fn from_record(
+        payload: &AnswerPayload,
+        question: &Question,
+        salt: Option<Salt>,
+    ) -> Result<Self, String> {
+        let turn = |it: &QuestionMessage| {
+            let role = Role::from_name(&it.role).ok_or("a message has an unknown role")?;
+            let calls: Vec<ToolCall> = it.calls.iter().map(Into::into).collect();
+            let (call_id, reasoning) = (it.call_id.as_deref(), it.reasoning.as_str());
+            Ok(ChatTurn::from(ChatMessageRef {
+                calls: &calls,
+                call_id,
+                reasoning,
+                ..ChatMessageRef::new(role, &it.text)
+            }))
         };
-        let history = request.history_digest().ok().flatten().map(|digest| digest.to_hex());
-        if history != self.history_hash {
-            return Err(AnswerReplayError::HashMismatch("the history"));
+        let parse =
+            |schema: &str| serde_json::from_str::<Value>(schema).map_err(|error| error.to_string());
+        let tool = |it: &QuestionTool| {
+            Ok(Tool {
+                name: it.name.clone(),
+                description: it.description.clone(),
+                parameters: parse(&it.parameters)?,
+            })
+        };
+        let mut history: Vec<ChatTurn> =
+            question.messages.iter().map(turn).collect::<Result<_, String>>()?;
+        let last = history.pop().ok_or("the question has no messages")?;
+        // Not `from_messages`, which would join further system messages to the first.
+        let has_system = history.first().is_some_and(|it| it.role() == Role::System);
+        let system = has_system.then(|| history.remove(0).text().to_owned());
+        let settings = payload.parameters.clone();
+        // An answer that timed out is replayed only up to its length.
+        let is_timed_out = payload.finish_reason.as_deref() == Some(FinishReason::Timeout.as_str());
+        let max_tokens =
+            payload.completion_tokens.filter(|_| is_timed_out).unwrap_or(settings.max_tokens);
+        let raw = RawInferenceRequest {
+            prompt: last.text().to_owned(),
+            prompt_role: last.role(),
+            call_id: last.call_id().map(str::to_owned),
+            system,
+            history,
+            suffix: question.suffix.clone(),
+            prefix: question.answer_prefix.clone().map(|it| AnswerPrefix {
+                text: it.text,
+                thoughts: it.reasoning,
+                ..AnswerPrefix::default()
+            }),
+            form: serde_json::from_value(json!(payload.form.as_deref().unwrap_or("chat")))
+                .map_err(|_| "unknown kind of request")?,
+            tools: question.tools.iter().map(tool).collect::<Result<_, String>>()?,
+            tool_choice: if question.requires_tool_call {
+                ToolChoice::Required
+            } else {
+                ToolChoice::Auto
+            },
+            parallel_tool_calls: question.parallel_tool_calls,
+            format: match question.schema.as_deref() {
+                None => question.grammar.clone().map(AnswerFormat::Grammar),
+                Some("") => Some(AnswerFormat::JsonObject),
+                Some(schema) => Some(AnswerFormat::JsonSchema(parse(schema)?)),
+            },
+            max_tokens: i64::try_from(max_tokens).ok(),
+            top_logprobs: settings.top_logprobs.map(i64::from),
+            has_prompt_logprobs: settings.prompt_logprobs,
+            temperature: settings.temperature,
+            top_p: settings.top_p,
+            top_k: settings.top_k.map(i64::from),
+            min_p: settings.min_p,
+            repeat_penalty: settings.repeat_penalty,
+            frequency_penalty: settings.frequency_penalty,
+            presence_penalty: settings.presence_penalty,
+            logit_bias: settings
+                .logit_bias
+                .iter()
+                .filter_map(|(token, bias)| Some((token.parse().ok()?, *bias)))
+                .collect(),
+            seed: settings
+                .seed
+                .filter(|_| has_replayable_seed(payload))
+                .and_then(|it| it.try_into().ok()),
+            stop: settings.stop,
+            reasoning_effort: settings.reasoning_effort,
+            ..RawInferenceRequest::default()
+        };
+        let unlimited = RequestLimits {
+            prompt_chars_max: usize::MAX,
+            max_tokens_max: usize::MAX,
+            ..RequestLimits::default()
+        };
+        Ok(Self { salt, ..raw.validate(&unlimited).map_err(|error| error.to_string())? })
+    }
+}
+
+/// Whether the answer in `payload` was sampled with llama.cpp's random numbers. The built-in engine of earlier versions
+/// used others; an answer from such a version has an unsalted hash or, if a member wrote it, no explicit parameters.
+pub fn has_replayable_seed(payload: &AnswerPayload) -> bool {
+    let GenerationSettings { top_k, top_p, min_p, .. } = payload.parameters;
+    let is_llama_cpp = payload.engine.as_deref().is_some_and(|it| it.starts_with("llama.cpp"));
+    is_llama_cpp || payload.is_salted() && top_k.is_some() && top_p.is_some() && min_p.is_some()
+}
+
+impl From<&AnswerPayload> for GenerationResult {
+    /// Reads the signed result, which has neither reasoning nor timings.
+    fn from(payload: &AnswerPayload) -> Self {
+        let reasons = [FinishReason::Length, FinishReason::Timeout, FinishReason::ToolCalls];
+        let reason =
+            reasons.into_iter().find(|it| payload.finish_reason.as_deref() == Some(it.as_str()));
+        Self {
+            text: payload.text.clone().unwrap_or_default(),
+            calls: payload.tool_calls.iter().map(Into::into).collect(),
+            token_texts: payload.token_texts.clone(),
+            model: payload.model.clone(),
+            served_model: payload.served_model.clone(),
+            model_digest: payload.model_digest.clone(),
+            converted_from: payload.converted_from.clone(),
+            prompt_tokens: payload.prompt_tokens.unwrap_or_default(),
+            completion_tokens: payload.completion_tokens.unwrap_or_default(),
+            is_estimated: payload.tokens_estimated,
+            engine: payload.engine.clone(),
+            finish_reason: reason.unwrap_or_default(),
+            ..Self::default()
         }
-        Ok(request)
     }
 }
 
@@ -269,118 +302,64 @@ pub fn first_difference(one: &str, other: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
-    fn payload() -> Value {
-        let hash = |text: &str| domain_separated_digest(text.as_bytes()).to_hex();
-        json!({
-            "type": "inference", "tier": "Edge", "model_digest": "blake3:00", "engine": "e",
-            "text": "so", "prompt_hash": hash("why?"), "system_hash": hash("be brief"),
-            "parameters": {
-                "max_tokens": 7, "temperature": 0.0, "top_p": null, "seed": null, "stop": ["\n"],
-            },
-        })
-    }
-
-    fn asked() -> OriginalRequestInput {
-        let system = Some("be brief".to_owned());
-        OriginalRequestInput { prompt: "why?".into(), system, history: Vec::new() }
-    }
-
-    #[test]
-    fn the_request_is_rebuilt_from_the_proof_and_the_inputs() {
-        let request =
-            RecordedAnswer::parse_replayable(&payload()).unwrap().rebuild_request(asked()).unwrap();
-        assert_eq!((request.prompt.as_str(), request.max_tokens), ("why?", 7));
-        let mut cut = payload();
-        cut["finish_reason"] = "timeout".into();
-        cut["completion_tokens"] = 3.into();
-        let cut = RecordedAnswer::parse_replayable(&cut).unwrap().rebuild_request(asked()).unwrap();
-        assert_eq!(
-            cut.max_tokens, 3,
-            "an answer that time has ended is computed as far as it came"
-        );
-        assert_eq!(
-            (request.system.as_deref(), &*request.stop),
-            (Some("be brief"), &["\n".into()][..])
-        );
-    }
-
-    #[test]
-    fn what_was_recorded_of_the_sampling_is_read_again() {
-        let mut payload = payload();
-        payload["prompt_role"] = json!("assistant");
-        let sampling = Sampling {
+    fn request(salt: Option<Salt>) -> InferenceRequest {
+        let call = ToolCall { id: "c".into(), name: "add".into(), arguments: "{}".into() };
+        let parameters = json!({ "properties": { "b": { "maximum": u64::MAX }, "a": {} } });
+        let raw = RawInferenceRequest {
+            tools: vec![Tool { name: "add".into(), description: None, parameters }],
+            format: Some(AnswerFormat::JsonObject),
             temperature: Some(0.0),
-            top_k: Some(40),
-            min_p: Some(0.05),
-            repeat_penalty: Some(1.1),
-            frequency_penalty: Some(-0.5),
-            presence_penalty: Some(0.25),
-            logit_bias: [(7, -100.0), (50256, 0.5)].into(),
-            ..Sampling::default()
+            logit_bias: [(7, -1.0)].into(),
+            stop: vec!["\n".into()],
+            ..RawInferenceRequest::from_messages(vec![
+                ChatTurn::system("be brief"),
+                ChatTurn::user("why?"),
+                ChatTurn::assistant("").with_tool_calls(vec![call]).with_reasoning("hm"),
+                ChatTurn::tool_result("c", "3"),
+            ])
+            .unwrap()
         };
-        for (name, value) in sampling.extra_parameters() {
-            payload["parameters"][name] = value;
-        }
-        let request =
-            RecordedAnswer::parse_replayable(&payload).unwrap().rebuild_request(asked()).unwrap();
-        assert_eq!((request.sampling, request.prompt_role), (sampling, Role::Assistant));
+        InferenceRequest { salt, ..raw.validate(&RequestLimits::default()).unwrap() }
     }
 
     #[test]
-    fn a_changed_input_is_detected() {
-        let recorded = RecordedAnswer::parse_replayable(&payload()).unwrap();
-        for (asked, what) in [
-            (OriginalRequestInput { prompt: "why".into(), ..asked() }, "the prompt"),
-            (OriginalRequestInput { system: None, ..asked() }, "the system prompt"),
-            (
-                OriginalRequestInput { system: Some("be long".into()), ..asked() },
-                "the system prompt",
-            ),
-            (OriginalRequestInput { history: vec![ChatTurn::user("a")], ..asked() }, "the history"),
-        ] {
-            assert_eq!(recorded.rebuild_request(asked), Err(AnswerReplayError::HashMismatch(what)));
+    fn a_request_is_rebuilt_from_its_record() {
+        for salt in [None, Some(Salt([1; 16]))] {
+            let original = request(salt);
+            let payload = original.to_payload();
+            assert_eq!(
+                InferenceRequest::from_record(&payload, &original.to_question(), salt),
+                Ok(original.clone())
+            );
+            assert!(original.is_answered_by(&payload));
+            for other in [
+                InferenceRequest { prompt: "4".into(), ..original.clone() },
+                InferenceRequest { system: None, ..original.clone() },
+                InferenceRequest { history: Vec::new(), ..original.clone() },
+                InferenceRequest { tools: None, ..original.clone() },
+                InferenceRequest { format: None, ..original.clone() },
+                InferenceRequest { form: InferenceRequestKind::Completion, ..original.clone() },
+            ] {
+                assert!(!other.is_answered_by(&payload), "{other:?}");
+            }
         }
     }
 
     #[test]
-    fn what_cannot_be_computed_again_says_why() {
-        let with = |key: &str, value: Value| {
-            let mut payload = payload();
-            *payload.pointer_mut(key).unwrap() = value;
-            RecordedAnswer::parse_replayable(&payload)
-        };
-        assert_eq!(
-            with("/tier", json!("Local")),
-            Err(AnswerReplayError::ForeignEngine("Local".into()))
+    fn a_salted_hash_confirms_nothing_without_its_salt() {
+        let payload = request(Some(Salt([1; 16]))).to_payload();
+        assert!(payload.other.is_empty());
+        assert!(
+            !request(None).is_answered_by(&payload)
+                && !request(Some(Salt([2; 16]))).is_answered_by(&payload)
         );
-        let random = Err(AnswerReplayError::Unseeded("0.7".into()));
-        assert_eq!(with("/parameters/temperature", json!(0.7)), random);
-        for (key, field) in [
-            ("/type", "type"),
-            ("/text", "text"),
-            ("/model_digest", "model_digest"),
-            ("/parameters/stop", "parameters.stop"),
-            ("/parameters/max_tokens", "parameters.max_tokens"),
-        ] {
-            assert_eq!(with(key, json!(null)), Err(AnswerReplayError::NotAnAnswer(field)));
-        }
-        assert!(RecordedAnswer::parse_replayable(&json!([])).is_err());
-        let mut seeded = payload();
-        seeded["parameters"]["temperature"] = json!(0.7);
-        seeded["parameters"]["seed"] = json!(3);
-        assert!(RecordedAnswer::parse_replayable(&seeded).is_ok(), "a seed repeats the choice");
     }
 
     #[test]
-    fn texts_part_where_their_bytes_do() {
-        for (one, other, at) in
-            [("", "", None), ("ab", "ab", None), ("ab", "ac", Some(1)), ("a", "ab", Some(1))]
-        {
-            assert_eq!(first_difference(one, other), at);
-        }
+    fn the_first_difference_may_be_the_end_of_one_text() {
+        let found = [("ab", "ab"), ("ab", "ac"), ("a", "ab")].map(|(a, b)| first_difference(a, b));
+        assert_eq!(found, [None, Some(1), Some(1)]);
     }
 }

@@ -16,8 +16,8 @@ use crate::inference::task::{EmbedOrRerankInput, INPUTS_MAX, QUERY_BYTES_MAX};
 use crate::inference::tools::{AnswerFormat, Tool, ToolCallingOptions, ToolChoice};
 use crate::inference::{InferenceRequest, ModelLoadOptions, Sampling, Tier, UnknownTier};
 
-/// Maximum number of messages in a conversation history. It exceeds an agent's longest session, and bounds the cost of
-/// rendering the chat template (a few hundred fuel steps per message).
+/// Maximum number of messages in a conversation history. High enough for long coding-agent sessions, while bounding the
+/// cost of rendering the chat template (a few hundred template instructions per message).
 pub const HISTORY_TURNS_MAX: usize = 8192;
 
 /// Maximum number of tools per request; an agent with many MCP servers has a few hundred.
@@ -431,6 +431,8 @@ impl RawInferenceRequest {
             load: self.load,
             is_from_peer: false,
             cache_salt: None,
+            salt: None,
+            session_id: None,
             is_streamed: false,
             backend: None,
             system,

@@ -132,7 +132,7 @@ impl<'de> Deserialize<'de> for EncoderOutputVector {
     }
 }
 
-/// The `vectors_hash` of an envelope: the domain-separated digest of `inference-vectors-v1:` and all values as
+/// The `vectors_hash` of an envelope, before salting: the domain-separated digest of `inference-vectors-v1:` and all values as
 /// little-endian `f32`, in the order of the inputs.
 pub fn vectors_digest(vectors: &[EncoderOutputVector]) -> Digest {
     let mut bytes = b"inference-vectors-v1:".to_vec();

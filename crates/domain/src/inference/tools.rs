@@ -114,7 +114,7 @@ impl ToolCallingOptions {
         texts.collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Digest that identifies the tools and their options in the answer's envelope.
+    /// Unsalted digest of the tools and their options, as earlier versions signed it.
     pub fn digest(&self) -> Digest {
         let tool = |tool: &Tool| {
             json!({

@@ -10,10 +10,10 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::format_timestamp;
 
 use super::{
-    ApiKeyManagementError, DAY_MS, KEYS_MAX, KeyTerms, LedgerEntry, OWNER, StoredApiKey,
+    ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER, StoredApiKey,
     client_data_owner_id, day_number, member_account_name,
 };
-use crate::rate::ClientAddr;
+use crate::rate::ClientIdentity;
 
 const MINUTE_US: i64 = 60_000_000;
 
@@ -114,15 +114,15 @@ pub struct ApiKeyBudgets {
     keys: BTreeMap<String, StoredApiKey>,
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
     /// are excluded.
-    holders: HashMap<ClientAddr, String>,
+    holders: HashMap<ClientIdentity, String>,
     day: u32,
     today: HashMap<String, DailyTokenUsage>,
     /// Default limits for federation members that have no API key of their own.
-    member_terms: KeyTerms,
+    member_terms: ApiKeyLimits,
 }
 
-fn client_id_from_key_digest(digest: &Digest) -> ClientAddr {
-    ClientAddr::Key(std::array::from_fn(|at| digest.as_bytes()[at]))
+fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
+    ClientIdentity::Key(std::array::from_fn(|at| digest.as_bytes()[at]))
 }
 
 impl ApiKeyBudgets {
@@ -140,7 +140,7 @@ impl ApiKeyBudgets {
 
     /// Sets the limits for members that have no key of their own.
     #[must_use]
-    pub fn with_member_limits(self, limits: KeyTerms) -> Self {
+    pub fn with_member_limits(self, limits: ApiKeyLimits) -> Self {
         Self { member_terms: limits, ..self }
     }
 
@@ -164,7 +164,7 @@ impl ApiKeyBudgets {
     }
 
     /// The key whose limits apply to a client.
-    pub fn key_of(&self, client: ClientAddr) -> Option<&StoredApiKey> {
+    pub fn key_of(&self, client: ClientIdentity) -> Option<&StoredApiKey> {
         self.keys.get(&self.account_of(client)?)
     }
 
@@ -205,7 +205,7 @@ impl ApiKeyBudgets {
     ///
     /// # Errors
     /// [`ApiKeyDenial::Key`] or [`ApiKeyDenial::Suspended`].
-    pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientAddr, ApiKeyDenial> {
+    pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
         let client = client_id_from_key_digest(&domain_separated_digest(secret));
         let key = self
             .key_of(client)
@@ -214,12 +214,12 @@ impl ApiKeyBudgets {
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
     }
 
-    /// Whether `client` may read an envelope that belongs to [`owner`](super::UsageChargeWithOwner::owner).
-    pub fn may_read_envelope(&self, client: ClientAddr, owner: Option<&str>) -> bool {
+    /// Whether `client` may read an envelope that belongs to [`owner`](super::AnswerAttribution::owner).
+    pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
         match (client, owner) {
-            (ClientAddr::V4(_) | ClientAddr::V6(_), _) => true,
+            (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
             // A node without keys has a single user, who does not always send the token.
-            (ClientAddr::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
+            (ClientIdentity::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
             (_, owner) => self
                 .account_of(client)
                 .is_some_and(|it| Some(&*client_data_owner_id(client, &it)) == owner),
@@ -233,14 +233,16 @@ impl ApiKeyBudgets {
     }
 
     /// Usage ledger account that a client's requests are charged to; `None` for a revoked API key.
-    pub fn account_of(&self, client: ClientAddr) -> Option<String> {
+    pub fn account_of(&self, client: ClientIdentity) -> Option<String> {
         match client {
-            ClientAddr::Key(_) => self.holders.get(&client).cloned(),
-            ClientAddr::Member(id) => Some(member_account_name(id)),
-            ClientAddr::Agent(name) => {
+            ClientIdentity::Key(_) => self.holders.get(&client).cloned(),
+            ClientIdentity::Member(id) => Some(member_account_name(id)),
+            ClientIdentity::Agent(name) => {
                 Some(format!("agent:{}", name.trim_ascii_end().escape_ascii()))
             }
-            ClientAddr::V4(_) | ClientAddr::V6(_) | ClientAddr::Anonymous => Some(OWNER.to_owned()),
+            ClientIdentity::V4(_) | ClientIdentity::V6(_) | ClientIdentity::Anonymous => {
+                Some(OWNER.to_owned())
+            }
         }
     }
 
@@ -250,7 +252,7 @@ impl ApiKeyBudgets {
     /// [`ApiKeyDenial`]; nothing is then counted.
     pub fn reserve(
         &mut self,
-        client: ClientAddr,
+        client: ClientIdentity,
         estimate: UsageEstimate<'_>,
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
@@ -264,7 +266,8 @@ impl ApiKeyBudgets {
         let model = model.map(str::to_owned);
         let mut reservation =
             TokenReservation { account, day, model, input_max, output_max, priority: 1 };
-        let member_terms = matches!(client, ClientAddr::Member(_)).then_some(&self.member_terms);
+        let member_terms =
+            matches!(client, ClientIdentity::Member(_)).then_some(&self.member_terms);
         if let Some(terms) =
             self.keys.get(&reservation.account).map(|key| &key.terms).or(member_terms)
         {
@@ -287,7 +290,7 @@ impl ApiKeyBudgets {
 
 /// Applies a key's limits to a reservation, and counts the request against the rate limit.
 fn enforce_api_key_limits(
-    limits: &KeyTerms,
+    limits: &ApiKeyLimits,
     daily_usage: &mut DailyTokenUsage,
     reservation: &mut TokenReservation,
     now_ms: i64,

@@ -21,8 +21,8 @@ pub fn ledger_account_name(name: &str) -> String {
 /// Limits of an API key. An omitted field means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({ "tokens_per_day": 100_000, "requests_per_minute": 60 })))]
-pub struct KeyTerms {
+#[schema(as = KeyTerms, examples(json!({ "tokens_per_day": 100_000, "requests_per_minute": 60 })))]
+pub struct ApiKeyLimits {
     /// Allowed models; the first is the default for requests that name none.
     #[serde(default)]
     #[schema(max_items = 64)]
@@ -53,7 +53,7 @@ pub struct KeyTerms {
     pub member: Option<String>,
 }
 
-impl KeyTerms {
+impl ApiKeyLimits {
     /// Whether the key has expired.
     pub fn is_expired(&self, now_ms: i64) -> bool {
         self.expires_ms().is_some_and(|end_ms| end_ms <= now_ms)
@@ -95,7 +95,7 @@ pub struct StoredApiKey {
     /// Digest of the API key's secret. The secret is too long to be recovered from it by brute force.
     pub digest: Digest,
     /// Limits of the key.
-    pub terms: KeyTerms,
+    pub terms: ApiKeyLimits,
     /// Whether the key was restored from a backup and awaits confirmation: it may have been revoked since.
     #[serde(default)]
     pub is_suspended: bool,

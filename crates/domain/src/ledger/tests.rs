@@ -5,11 +5,11 @@ use bizra_proof::identity::NodeKey;
 use proptest::prelude::*;
 
 use super::*;
-use crate::rate::ClientAddr;
+use crate::rate::ClientIdentity;
 
 const NOON_MS: i64 = 20_000 * DAY_MS + DAY_MS / 2;
 
-fn key(name: &str, terms: KeyTerms) -> StoredApiKey {
+fn key(name: &str, terms: ApiKeyLimits) -> StoredApiKey {
     StoredApiKey {
         name: name.to_owned(),
         digest: domain_separated_digest(name.as_bytes()),
@@ -18,7 +18,7 @@ fn key(name: &str, terms: KeyTerms) -> StoredApiKey {
     }
 }
 
-fn with(terms: KeyTerms) -> (ApiKeyBudgets, ClientAddr) {
+fn with(terms: ApiKeyLimits) -> (ApiKeyBudgets, ClientIdentity) {
     let budgets = ApiKeyBudgets::new(vec![key("a", terms)], &[], NOON_MS);
     let client = budgets.authenticate(b"a", NOON_MS).unwrap();
     (budgets, client)
@@ -35,7 +35,7 @@ proptest! {
         budget in 0..300_u64,
         steps in prop::collection::vec((0..20_u8, 0..2_usize, 1..60_usize), 0..40),
     ) {
-        let keys = ["a", "b"].map(|it| key(it, KeyTerms { tokens_per_day: Some(budget), ..KeyTerms::default() }));
+        let keys = ["a", "b"].map(|it| key(it, ApiKeyLimits { tokens_per_day: Some(budget), ..ApiKeyLimits::default() }));
         let (mut disk, mut open, mut now_ms) = (Vec::<LedgerEntry>::new(), Vec::<TokenReservation>::new(), NOON_MS);
         let mut budgets = ApiKeyBudgets::new(keys.to_vec(), &disk, now_ms);
         for (step, who, amount) in steps {
@@ -85,7 +85,7 @@ fn levies_are_a_fortieth_above_the_nisab_and_seven_in_a_hundred_of_the_assessmen
 #[test]
 fn requests_come_back_evenly_also_after_the_clock_was_put_back() {
     let (mut budgets, client) =
-        with(KeyTerms { requests_per_minute: Some(2), ..KeyTerms::default() });
+        with(ApiKeyLimits { requests_per_minute: Some(2), ..ApiKeyLimits::default() });
     let mut at = |s: i64| budgets.reserve(client, SMALL, NOON_MS + 1000 * s).err();
     let wait = |s| Some(ApiKeyDenial::Rate(Duration::from_secs(s)));
     assert_eq!(
@@ -96,14 +96,14 @@ fn requests_come_back_evenly_also_after_the_clock_was_put_back() {
 
 #[test]
 fn a_key_ends_at_its_time_and_with_its_revocation_also_for_who_was_let_in() {
-    let terms = KeyTerms {
+    let terms = ApiKeyLimits {
         expires: bizra_proof::envelope::format_timestamp(NOON_MS + 1),
-        ..KeyTerms::default()
+        ..ApiKeyLimits::default()
     };
     let (mut budgets, client) = with(terms.clone());
     assert_eq!(budgets.reserve(client, SMALL, NOON_MS + 1), Err(ApiKeyDenial::Key));
     budgets.remove(&key("a", terms));
-    budgets.insert(StoredApiKey { digest: [1; 32].into(), ..key("a", KeyTerms::default()) });
+    budgets.insert(StoredApiKey { digest: [1; 32].into(), ..key("a", ApiKeyLimits::default()) });
     assert_eq!(budgets.reserve(client, SMALL, NOON_MS), Err(ApiKeyDenial::Key));
 }
 

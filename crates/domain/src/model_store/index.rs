@@ -1,6 +1,6 @@
 //! Index of a model store, which maps names to files.
 
-use bizra_proof::digest::domain_separated_digest;
+use bizra_proof::digest::{domain_separated_digest, sha256_hex};
 use serde::{Deserialize, Serialize};
 
 use crate::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
@@ -71,10 +71,6 @@ pub struct ModelRecord {
     /// The safetensors files that the model was converted from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub converted_from: Vec<Blob>,
-    /// Model digest recorded in signed envelopes (`blake3:` and hex), set once the files have been verified against
-    /// their SHA-256.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub digest: Option<String>,
     /// Damage found by an integrity check, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub damage: Option<String>,
@@ -85,6 +81,12 @@ impl ModelRecord {
     pub fn blobs(&self) -> impl Iterator<Item = Blob> {
         let first = Blob { sha256: self.sha256, bytes: self.bytes };
         [first].into_iter().chain(self.shards.iter().copied()).chain(self.projector)
+    }
+
+    /// Digest of the weights, as envelopes name the model; see [`model_digest`].
+    pub fn weights_digest(&self) -> String {
+        let shards = self.shards.iter().map(|it| it.sha256.to_hex());
+        model_digest(&[self.sha256.to_hex()].into_iter().chain(shards).collect::<Vec<_>>())
     }
 
     /// Size of all files.
@@ -114,15 +116,25 @@ impl ModelRecord {
     /// Whether every value is in range and every string is safe to print to a terminal.
     pub fn is_valid(&self) -> bool {
         let texts = [&self.architecture, &self.quantization, &self.source];
-        let mut texts = texts.into_iter().chain(
-            [&self.licence, &self.file_name, &self.digest, &self.damage].into_iter().flatten(),
-        );
+        let mut texts = texts
+            .into_iter()
+            .chain([&self.licence, &self.file_name, &self.damage].into_iter().flatten());
         self.shards.len() < SHARDS_MAX
             && self.converted_from.len() <= SHARDS_MAX
             && self.blobs().all(|blob| blob.bytes <= BYTES_MAX)
             && texts.all(|text| {
                 text.chars().count() <= TEXT_CHARS_MAX && !text.chars().any(char::is_control)
             })
+    }
+}
+
+/// Returns the digest by which envelopes name a model, from the hex SHA-256 of each of its files, as a hub shows them.
+///
+/// For one file it is `sha256:` and that file's hash. For several it is the SHA-256 of their hashes, one per line.
+pub fn model_digest(file_hashes: &[String]) -> String {
+    match file_hashes {
+        [only] => format!("sha256:{only}"),
+        _ => format!("sha256:{}", sha256_hex((file_hashes.join("\n") + "\n").as_bytes())),
     }
 }
 
@@ -212,7 +224,7 @@ impl ModelIndex {
         Ok(())
     }
 
-    /// Applies `change` to every record with the same content as `reference`.
+    /// Applies `change` to every installed model whose files have the same digests as those of `reference`.
     pub fn update_same_content_records(
         &mut self,
         reference: &ModelRecord,
@@ -256,7 +268,7 @@ mod tests {
             shards: Vec::new(),
             projector: None,
             converted_from: Vec::new(),
-            digest: None,
+
             damage: None,
         }
     }

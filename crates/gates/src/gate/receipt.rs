@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 
 use crate::constitution::document::Enforcement;
 use crate::gate::{GateEvidence, GateVerdict};
-use crate::profile::GateProfile;
+use crate::profile::{Gate, GateProfile};
 
 /// Number of gate results that a receipt stores without heap allocation; enough for the most frequent profile. In a
 /// batch they would otherwise be allocated on one thread and freed on another.
@@ -137,13 +137,50 @@ impl GateCheckReceipt {
         domain_separated_digest(&self.content)
     }
 
+    /// Returns the form that the envelope of an answer records.
+    pub fn summary(&self) -> GateSummary {
+        let gates = |is_wanted: fn(&GateVerdict) -> bool| {
+            self.verdicts.iter().filter(|it| is_wanted(it)).map(|it| it.gate).collect()
+        };
+        let moderation = self.verdicts.iter().find_map(|it| match &it.evidence {
+            Some(GateEvidence::Meaning(score)) => Some(score),
+            _ => None,
+        });
+        GateSummary {
+            passed: gates(|it| it.passed),
+            failed: gates(|it| !it.passed && (it.code.is_some() || it.score.is_some())),
+            moderation_model: moderation.map(|it| it.model.clone()),
+            moderation_model_digest: moderation.and_then(|it| it.model_digest.clone()),
+        }
+    }
+
     /// Serializes the receipt to a JSON value.
     pub fn to_json(&self) -> Value {
         json!(self)
     }
 }
 
-/// Serializes the receipt as it is embedded in signed envelopes, without the content or timings.
+/// Names of the gates that checked one part of a request or an answer. No gate checks whether a text is true.
+///
+/// Gates that could not measure the text are left out. So are scores and hashes, which could confirm a guessed prompt.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
+#[schema(examples(json!({ "passed": ["schema", "harm"], "failed": ["snr"] })))]
+pub struct GateSummary {
+    /// Gates that the text passed, in order.
+    pub passed: Vec<Gate>,
+    /// Gates that the text failed; omitted if there are none. Only a strict gate refuses a text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub failed: Vec<Gate>,
+    /// Name of the model behind the `meaning` gate, if it ran.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moderation_model: Option<String>,
+    /// Digest of that model, if its backend reports one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub moderation_model_digest: Option<String>,
+}
+
+/// Serializes the receipt for API responses and proposals, without the content or timings.
 impl Serialize for GateCheckReceipt {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;

@@ -234,7 +234,11 @@ impl GateEvaluationContext<'_> {
             harm.findings().iter().filter(|it| stops(it.kind, it.weight)).count() > spans.len();
         is_disguised
             || spans.iter().any(|span| {
-                !self.facts.known_secrets.iter().any(|it| it == span.longest_word(text))
+                !self
+                    .facts
+                    .secrets_already_in_conversation
+                    .iter()
+                    .any(|it| it == span.longest_word(text))
             })
     }
 

@@ -93,7 +93,9 @@ pub enum UnscoredDimensionReason {
     #[error("cannot check the token limit in output constraint {0}: the token count is unknown")]
     NoTokenCount(usize),
     /// The input is inconsistent: more parent envelopes were found than the response cites.
-    #[error("inconsistent provenance: more parent envelopes were found than declared")]
+    #[error(
+        "invalid input: the count of verified parent envelopes exceeds the number of parents that the answer cites"
+    )]
     Contradiction,
     /// There are too few model providers or responses to judge how evenly the responses are spread.
     #[error("{work} answers of {providers} providers say nothing about shares")]

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{EnvelopeId, SealedEnvelope, format_timestamp, parse_timestamp_ms};
 use crate::bytes;
 use crate::id::NodeId;
+use crate::question::Salt;
 
 /// Maximum number of envelopes per page when the log is listed.
 pub const PAGE_MAX: usize = 1000;
@@ -99,6 +100,8 @@ pub struct LoggedEnvelope {
     pub envelope: Option<SealedEnvelope>,
     /// Account that requested the signed answer; `None` if the envelope is not an answer or predates this field.
     pub owner: Option<String>,
+    /// Salt of an answer's `prompt_hash`; stored and removed with the envelope.
+    pub salt: Option<Salt>,
 }
 
 /// Selection of envelopes to erase.

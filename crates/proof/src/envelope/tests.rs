@@ -368,7 +368,7 @@ fn an_answer_for_clients_of_openai_says_nothing_else_than_its_envelope() {
     let choice =
         |text: &str| json!({ "index": 0, "message": { "role": "assistant", "content": text } });
     let answer = json!({
-        "id": "chatcmpl-1", "model": "m", "choices": [choice("hi")],
+        "model": "m", "choices": [choice("hi")],
         "usage": { "prompt_tokens": 5, "completion_tokens": 1, "total_tokens": 6 },
         "bizra": { "tier": "Edge", "gates": {}, "envelope": sealed.to_value() },
     });

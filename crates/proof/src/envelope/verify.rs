@@ -1,11 +1,13 @@
 //! Envelope verification: ordered checks, cheapest first, and their report.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
+use super::response::{WrappedEnvelope, split_document};
 use super::{
     ENVELOPE_BYTES_MAX, EnvelopeId, GATES_BYTES_MAX, PARENTS_MAX, PAYLOAD_BYTES_MAX, ParentRef,
     TTL_S_MAX, VERSION, parse_timestamp_ms,
 };
+use crate::bundle::{BUNDLE_BYTES_MAX, Bundle};
 use crate::bytes;
 use crate::digest::{Digest, domain_separated_digest};
 use crate::id::NodeId;
@@ -49,6 +51,8 @@ pub struct VerifyOptions {
     /// Node ids accepted as the envelope's recipient. With `Some`, an envelope addressed to another node is rejected.
     /// Needed to accept an envelope as a message, but not just to verify it.
     pub audiences: Option<Vec<NodeId>>,
+    /// Maximum size of the document in bytes. Default: [`ENVELOPE_BYTES_MAX`].
+    pub bytes_max: usize,
 }
 
 impl Default for VerifyOptions {
@@ -58,6 +62,7 @@ impl Default for VerifyOptions {
             ttl_s_max: TTL_S_MAX,
             requires_fresh: true,
             audiences: None,
+            bytes_max: ENVELOPE_BYTES_MAX,
         }
     }
 }
@@ -185,23 +190,67 @@ pub fn verify_many<B: AsRef<[u8]>>(
 /// Checks, in order: size, parse, version, form, sender, key, ttl, time, content hash, signature, audience. Replay and
 /// provenance checks need state and are left to the caller.
 ///
-/// `bytes` is an envelope, an object with an `envelope` member, or an OpenAI, Anthropic or Ollama response with an
-/// envelope in `bizra`. In a wrapper, members that also occur in the envelope or its payload must equal the signed
-/// values, so that the client reads what was signed.
+/// `bytes` is an envelope, a [`Bundle`] or another object with an `envelope` member, or an OpenAI, Anthropic or Ollama
+/// response with an envelope in `bizra`. Whatever stands around the envelope must equal the signed values, so that the
+/// client reads what was signed. Of several choices all are verified, and the first is returned.
 pub fn verify_and_parse(
     bytes: &[u8],
     now_ms: i64,
     options: &VerifyOptions,
 ) -> (VerifyReport, Option<VerifiedEnvelope>) {
+    let (report, verified) = verify_choices(bytes, now_ms, options);
+    let take_payload = |(verified, mut bundle): (_, Bundle)| VerifiedEnvelope {
+        payload: bundle.envelope.get_mut("payload").map(Value::take),
+        ..verified
+    };
+    (report, verified.map(take_payload))
+}
+
+/// As [`verify_and_parse`], and also returns the document's parts as a bundle. Its `log_proof` is not verified here.
+pub fn verify_document(
+    bytes: &[u8],
+    now_ms: i64,
+    options: &VerifyOptions,
+) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
+    let (report, verified) = verify_choices(bytes, now_ms, options);
+    let copy_payload = |(verified, bundle): (_, Bundle)| {
+        (VerifiedEnvelope { payload: bundle.envelope.get("payload").cloned(), ..verified }, bundle)
+    };
+    (report, verified.map(copy_payload))
+}
+
+fn verify_choices(
+    bytes: &[u8],
+    now_ms: i64,
+    options: &VerifyOptions,
+) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
     let mut report = VerifyReport::default();
-    let verified = match run_checks(bytes, now_ms, options, &mut report) {
-        Ok(verified) => Some(verified),
+    let verified =
+        parse_document(bytes, options.bytes_max, &mut report).and_then(|(first, others)| {
+            let first = run_checks(first, now_ms, options, &mut report)?;
+            for (index, other) in (1..).zip(others) {
+                let failed =
+                    |code, error| FailedCheck("choices", code, format!("choice {index}: {error}"));
+                let (other, _) = run_checks(other, now_ms, options, &mut VerifyReport::default())
+                    .map_err(|FailedCheck(_, code, error)| failed(code, error))?;
+                if other.public_key != first.0.public_key
+                    || other.id != first.0.id.for_completion_choice(index)
+                {
+                    return Err(failed(
+                        RejectCode::RejectHashMismatch,
+                        "it belongs to another response".to_owned(),
+                    ));
+                }
+            }
+            Ok(first)
+        });
+    match verified {
+        Ok(verified) => (report, Some(verified)),
         Err(FailedCheck(check, code, error)) => {
             report.record_failure(check, code, error);
-            None
+            (report, None)
         }
-    };
-    (report, verified)
+    }
 }
 
 /// Extracts the envelope from a document: the document itself, or its member `envelope` or `bizra.envelope`.
@@ -210,8 +259,8 @@ pub fn verify_and_parse(
 /// The reject code and message if the input is too large or not a strict JSON object.
 pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
     let mut report = VerifyReport::default();
-    parse_document(bytes, &mut report)
-        .map(|document| Value::Object(document.envelope))
+    parse_document(bytes, BUNDLE_BYTES_MAX, &mut report)
+        .map(|(first, _)| Value::Object(first.envelope))
         .map_err(|FailedCheck(_, code, error)| (code, error))
 }
 
@@ -221,8 +270,8 @@ pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
 /// # Errors
 /// As [`extract_envelope`]; also if the version is unsupported or a field is missing, unknown or malformed.
 pub fn extract_well_formed_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
-    let formed = parse_document(bytes, &mut VerifyReport::default()).and_then(
-        |EnvelopeDocument { envelope, .. }| {
+    let formed = parse_document(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default()).and_then(
+        |(WrappedEnvelope { envelope, .. }, _)| {
             check_version(&envelope)?;
             UnverifiedEnvelopeHeader::from_json(&envelope)?;
             Ok(Value::Object(envelope))
@@ -237,149 +286,37 @@ fn schema_error(check: &'static str, error: impl Into<String>) -> FailedCheck {
     FailedCheck(check, RejectCode::RejectSchema, error.into())
 }
 
-struct EnvelopeDocument {
-    envelope: Map<String, Value>,
-    /// Unsigned fields of the API response that contains the envelope; they must match the signed values.
-    wrapper_fields: Map<String, Value>,
-    /// Tool calls in the API response that contains the envelope; `None` if unknown.
-    calls: Option<Vec<Value>>,
-}
-
+/// Returns the first envelope of a document, and those of any further choices.
 fn parse_document(
     bytes: &[u8],
+    bytes_max: usize,
     report: &mut VerifyReport,
-) -> Result<EnvelopeDocument, FailedCheck> {
-    if bytes.len() > ENVELOPE_BYTES_MAX {
-        return Err(schema_error(
-            "size",
-            format!(
-                "envelope is too large: {} bytes, at most {ENVELOPE_BYTES_MAX} are allowed",
-                bytes.len()
-            ),
-        ));
+) -> Result<(WrappedEnvelope, impl Iterator<Item = WrappedEnvelope> + use<>), FailedCheck> {
+    if bytes.len() > bytes_max {
+        let error = format!(
+            "envelope is too large: {} bytes, at most {bytes_max} are allowed",
+            bytes.len()
+        );
+        return Err(schema_error("size", error));
     }
     report.record_pass("size", None);
     let value = parse_nested(bytes, DOCUMENT_DEPTH_MAX)
         .map_err(|error| schema_error("parse", error.to_string()))?;
-    let Value::Object(mut fields) = value else {
+    let Value::Object(fields) = value else {
         return Err(schema_error("parse", "the document to verify is not a JSON object"));
     };
-    let document = match fields.remove("envelope") {
-        None if fields.get("bizra").is_some_and(Value::is_object) => {
-            envelope_from_completion(fields)?
-        }
-        None => EnvelopeDocument { envelope: fields, wrapper_fields: Map::new(), calls: None },
-        Some(Value::Object(envelope)) => {
-            EnvelopeDocument { envelope, wrapper_fields: fields, calls: None }
-        }
-        Some(_) => return Err(schema_error("parse", "envelope is not a JSON object")),
-    };
+    let mut all = split_document(fields).map_err(|error| schema_error("parse", error))?.into_iter();
+    let first = all.next().ok_or_else(|| schema_error("parse", "the document has no envelope"))?;
     report.record_pass("parse", None);
-    Ok(document)
-}
-
-/// Extracts the envelope from an OpenAI-style API response, and renames the response's other fields as in the signed
-/// payload so that they can be compared.
-fn envelope_from_completion(
-    mut fields: Map<String, Value>,
-) -> Result<EnvelopeDocument, FailedCheck> {
-    let mut proof = fields.remove("bizra").unwrap_or_default();
-    let Value::Object(envelope) = proof["envelope"].take() else {
-        return Err(schema_error("parse", "bizra.envelope is not a JSON object"));
-    };
-    let mut beside = Map::new();
-    for name in ["request_id", "tier", "requested_tier", "degraded", "attempts"] {
-        beside.extend(proof.get_mut(name).map(|value| (name.to_owned(), value.take())));
-    }
-    beside.extend(fields.remove("model").map(|model| ("model".to_owned(), model)));
-    for name in ["prompt_tokens", "completion_tokens"] {
-        let count = fields.get_mut("usage").and_then(|usage| usage.get_mut(name));
-        beside.extend(count.map(|count| (name.to_owned(), count.take())));
-    }
-    let (text, calls) = extract_text_and_tool_calls(&fields);
-    beside.extend(text.map(|text| ("text".to_owned(), text)));
-    Ok(EnvelopeDocument { envelope, wrapper_fields: beside, calls })
-}
-
-/// Extracts the completion text and the tool calls (name and arguments) from a response in any API format.
-///
-/// Each is `None` if absent: in a stream only the last chunk has the envelope, and it has no text.
-fn extract_text_and_tool_calls(fields: &Map<String, Value>) -> (Option<Value>, Option<Vec<Value>>) {
-    let joined = |parts: &Value| -> Value {
-        let texts = parts.as_array().into_iter().flatten().filter_map(|it| it["text"].as_str());
-        texts.collect::<String>().into()
-    };
-    let functions = |calls: &Value| -> Vec<Value> {
-        let calls = calls.as_array().into_iter().flatten().map(|call| &call["function"]);
-        calls.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"])).collect()
-    };
-    let of_type = |parts: &Value, kind: &str| -> Vec<Value> {
-        let parts = parts.as_array().into_iter().flatten();
-        parts.filter(|part| part["type"] == kind).cloned().collect()
-    };
-    if let Some(choices) = fields.get("choices") {
-        return match choices.as_array().map(Vec::as_slice) {
-            Some([choice]) if choice.get("delta").is_some() => (None, None),
-            Some([choice]) => {
-                let message = &choice["message"];
-                let calls = functions(&message["tool_calls"]);
-                let text = choice.get("text").unwrap_or(&message["content"]).clone();
-                // A message with only tool calls has empty text.
-                let is_silent = text.is_null() && !calls.is_empty();
-                (Some(if is_silent { "".into() } else { text }), Some(calls))
-            }
-            // An envelope covers at most one of several choices.
-            _ => (Some(Value::Null), None),
-        };
-    }
-    if let Some(items) = fields.get("output") {
-        let texts = of_type(items, "message").into_iter().map(|it| joined(&it["content"]));
-        let text = texts.filter_map(|it| it.as_str().map(str::to_owned)).collect::<String>();
-        let name = |item: &Value| match (item["namespace"].as_str(), item["name"].as_str()) {
-            (Some(namespace), Some(name)) => format!("{namespace}__{name}").into(),
-            _ => item["name"].clone(),
-        };
-        let items = items.as_array().into_iter().flatten();
-        let calls = items.filter_map(|item| match item["type"].as_str()? {
-            "function_call" => Some(normalize_tool_call(name(item), &item["arguments"])),
-            "custom_tool_call" => {
-                Some(normalize_tool_call(name(item), &json!({ "input": item["input"] })))
-            }
-            _ => None,
-        });
-        return (Some(text.into()), Some(calls.collect()));
-    }
-    if let Some(blocks) = fields.get("content") {
-        let calls = of_type(blocks, "tool_use");
-        let calls =
-            calls.iter().map(|block| normalize_tool_call(block["name"].clone(), &block["input"]));
-        return (Some(joined(&of_type(blocks, "text").into())), Some(calls.collect()));
-    }
-    // Ollama: the last line of a stream looks like a complete response without text.
-    let message = fields.get("message").unwrap_or(&Value::Null);
-    let text = fields.get("response").or(message.get("content"));
-    (text.filter(|text| **text != "").cloned(), text.map(|_| functions(&message["tool_calls"])))
-}
-
-/// Normalizes a tool call across APIs: omits the id and parses string-encoded arguments.
-fn normalize_tool_call(name: Value, arguments: &Value) -> Value {
-    let parsed = arguments.as_str().and_then(|text| serde_json::from_str::<Value>(text).ok());
-    let arguments = match parsed.as_ref().unwrap_or(arguments) {
-        // Some APIs send an empty string for a tool call without arguments.
-        Value::String(text) if text.trim().is_empty() => json!({}),
-        arguments => arguments.clone(),
-    };
-    json!({ "name": name, "arguments": arguments })
+    Ok((first, all))
 }
 
 fn run_checks(
-    bytes: &[u8],
+    WrappedEnvelope { mut envelope, claims }: WrappedEnvelope,
     now_ms: i64,
     options: &VerifyOptions,
     report: &mut VerifyReport,
-) -> Result<VerifiedEnvelope, FailedCheck> {
-    let EnvelopeDocument { mut envelope, wrapper_fields: beside, calls } =
-        parse_document(bytes, report)?;
+) -> Result<(VerifiedEnvelope, Bundle), FailedCheck> {
     check_version(&envelope)?;
     report.record_pass("version", None);
 
@@ -406,12 +343,12 @@ fn run_checks(
     report.record_pass("ttl", None);
     report.record_pass("time", check_freshness(&form, ttl_s, now_ms, options)?);
 
-    let payload = envelope.remove("payload");
+    let payload = envelope.shift_remove("payload");
     report.record_pass("content_hash", check_content_hash(payload.as_ref(), form.content_hash)?);
 
-    let signature = envelope.remove("signature");
-    let header = Value::Object(envelope);
-    let signed = to_canonical_bytes(&header)
+    let signature = envelope.shift_remove("signature");
+    let mut envelope = Value::Object(envelope);
+    let signed = to_canonical_bytes(&envelope)
         .map_err(|error| schema_error("signature", format!("header: {error}")))?;
     public_key.verify(SignaturePurpose::Envelope, &signed, &form.signature).map_err(|error| {
         FailedCheck("signature", RejectCode::RejectSignature, error.to_string())
@@ -426,30 +363,23 @@ fn run_checks(
     }
     report.record_pass("audience", form.audience.map(|node| format!("for node {node}")));
 
-    if !beside.is_empty() {
-        // Otherwise any text could be attached to a genuine envelope by removing its payload.
-        if payload.is_none() && beside.keys().any(|name| !FIELDS.contains(&name.as_str())) {
-            let error = "the payload is withheld, so the response around the envelope is not proven; verify the envelope alone";
-            return Err(FailedCheck("answer", RejectCode::RejectHashMismatch, error.to_owned()));
-        }
-        check_unsigned_fields_match(&beside, |name| match name {
-            "payload" => payload.as_ref(),
-            "signature" => signature.as_ref(),
-            _ => header.get(name).or_else(|| payload.as_ref()?.get(name)),
-        })?;
-        if let Some(calls) = calls {
-            let proven = payload.as_ref().and_then(|payload| payload["tool_calls"].as_array());
-            let proven = proven.into_iter().flatten();
-            let proven = proven.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"]));
-            if to_canonical_bytes(&calls.into()) != to_canonical_bytes(&proven.collect()) {
-                let error = "the response's tool calls differ from the signed ones".to_owned();
-                return Err(FailedCheck("answer", RejectCode::RejectHashMismatch, error));
-            }
-        }
+    if let Some(payload) = payload {
+        envelope["payload"] = payload;
+    }
+    envelope["signature"] = signature.into();
+    let mut question = None;
+    if let Some(claims) = &claims {
+        let mismatch =
+            |check| move |error| FailedCheck(check, RejectCode::RejectHashMismatch, error);
+        claims.check_answer(&envelope).map_err(mismatch("answer"))?;
         report.record_pass("answer", None);
+        question = claims.check_question(&envelope).map_err(mismatch("question"))?;
+        if question.is_some() {
+            report.record_pass("question", None);
+        }
     }
 
-    Ok(VerifiedEnvelope {
+    let verified = VerifiedEnvelope {
         id: form.id,
         public_key,
         timestamp_ms: form.timestamp_ms,
@@ -458,8 +388,10 @@ fn run_checks(
         content_hash: form.content_hash,
         provenance: form.provenance,
         constitution: form.constitution,
-        payload,
-    })
+        // The callers take or copy it from the bundle.
+        payload: None,
+    };
+    Ok((verified, claims.unwrap_or_default().into_bundle(envelope, question)))
 }
 
 /// Rejects every version except [`VERSION`].
@@ -638,31 +570,4 @@ fn check_content_hash(
         return Err(FailedCheck("content_hash", RejectCode::RejectHashMismatch, error));
     }
     Ok(None)
-}
-
-/// Checks that the unsigned fields around an envelope in an API response match the envelope's signed values, which
-/// `signed_value` looks up by field name.
-fn check_unsigned_fields_match<'a>(
-    unsigned_fields: &Map<String, Value>,
-    signed_value: impl Fn(&str) -> Option<&'a Value>,
-) -> Result<(), FailedCheck> {
-    for (name, value) in unsigned_fields {
-        let differs = match signed_value(name) {
-            // Compare canonically, since 1.0 equals 1.
-            Some(proven) => to_canonical_bytes(proven) != to_canonical_bytes(value),
-            // An envelope without an answer, such as that of a refusal, must not vouch for one.
-            None => {
-                ["text", "model", "tool_calls"].contains(&name.as_str())
-                    && !value.is_null()
-                    && *value != json!([])
-            }
-        };
-        if differs {
-            let name: String = name.chars().take(32).collect();
-            let error =
-                format!("{name:?} in the response differs from the signed value in the envelope");
-            return Err(FailedCheck("answer", RejectCode::RejectHashMismatch, error));
-        }
-    }
-    Ok(())
 }

@@ -229,7 +229,7 @@ async fn a_wrong_clock_neither_empties_the_log_nor_keeps_it() {
 async fn a_clock_that_is_plainly_wrong_is_remarked_on() {
     let disk = Disk::default();
     let store = disk.open();
-    assert_eq!(store.clock_fault(), None);
+    assert_eq!(store.implausible_clock_reading(), None);
     for (clock_ms, fault) in [
         (1000, Some(ImplausibleSystemClock::Behind)),
         (clock::now_ms() + 3650 * DAY_MS, Some(ImplausibleSystemClock::Ahead)),
@@ -237,7 +237,7 @@ async fn a_clock_that_is_plainly_wrong_is_remarked_on() {
     ] {
         disk.set_clock(clock_ms);
         store.flush().await.unwrap();
-        assert_eq!(store.clock_fault(), fault);
+        assert_eq!(store.implausible_clock_reading(), fault);
     }
 }
 

@@ -25,7 +25,12 @@ async fn append(store: &Store, number: u16) -> Result<AppendOutcome, StoreError>
             head(id(number)),
             ENTRY,
             json(number),
-            Some(UsageChargeWithOwner { debit, owner: Some(format!("key:{}", number % 2)) }),
+            Some(AnswerAttribution {
+                debit,
+                owner: Some(format!("key:{}", number % 2)),
+                salt: None,
+                turn: None,
+            }),
         )
         .await
 }

@@ -174,14 +174,17 @@ enum ModelLoadState {
 pub(super) struct LoadedModel {
     /// Engine process that runs the model.
     pub(super) engine: Arc<dyn EngineProcess>,
-    /// Digest of the model: `blake3:` and the hex hash of all its bytes.
+    /// Digest by which envelopes name the model.
     pub(super) digest: String,
+    /// Hex SHA-256 of each safetensors file that the model was converted from.
+    pub(super) converted_from: Vec<String>,
 }
 
 /// Result of a successful model load.
 struct LoadedModelEngine {
     engine: Arc<dyn EngineProcess>,
     digest: CachedDigest,
+    converted_from: Vec<String>,
     /// Prevents the file from being removed from the model store.
     held: Option<ModelFileLock>,
 }
@@ -507,19 +510,14 @@ impl ModelCache {
         }
     }
 
-    /// Finds the chat model with digest `digest` that the built-in engine supports, and returns its source and the size
-    /// of its weights in bytes. Files with no cached digest are hashed only if they match `name`.
+    /// Finds the chat model with digest `digest`. Files with no cached digest are hashed only if they match `name`.
     pub(super) async fn find_by_digest(
         self: &Arc<Self>,
         name: &str,
         digest: &str,
-    ) -> Option<(ModelSource, u64)> {
-        for seen in self.rescan_models_if_stale(SCAN_INTERVAL).await.iter() {
-            let Some(peek) = seen.header.as_ref().ok().filter(|peek| {
-                peek.needs_server.is_none() && peek.form == InferenceRequestKind::Chat
-            }) else {
-                continue;
-            };
+    ) -> Option<ScannedModel> {
+        let scanned = self.rescan_models_if_stale(SCAN_INTERVAL).await;
+        for seen in scanned.iter().filter(|it| it.supports(InferenceRequestKind::Chat)) {
             let known = seen.stamp.and_then(|stamp| lock(&self.files.digests).get(&stamp).cloned());
             let has_name = seen.name == name || seen.aliases.iter().any(|alias| alias == name);
             if known.is_none() && !has_name {
@@ -534,7 +532,7 @@ impl ModelCache {
                 lock(&self.files.digests).insert(stamp, read);
             }
             if is_wanted {
-                return Some((seen.source.clone(), peek.weights_bytes));
+                return Some(seen.clone());
             }
         }
         None
@@ -753,20 +751,21 @@ impl ModelCache {
         let reading = run_blocking(move || {
             let read = compute_model_digest(&source, cached_digest.as_ref())
                 .map_err(|error| format!("model {}: {error}", source.display_name()))?;
-            let ModelSource::Path(path) = &source else { return Ok((read, None)) };
-            store.map_or(Ok(()), |store| store.verify_digest(path, &read.digest))?;
-            Ok::<_, String>((read, lock_model_file(path).ok()))
+            let ModelSource::Path(path) = &source else { return Ok((read, Vec::new(), None)) };
+            let converted_from =
+                store.map_or(Ok(Vec::new()), |store| store.verify_digest(path, &read.digest))?;
+            Ok::<_, String>((read, converted_from, lock_model_file(path).ok()))
         });
         let (engine, read) = tokio::join!(self.start_engine(scanned_model), reading);
         // Report a digest error first: a corrupt file explains any engine error.
-        let ((digest, held), engine) = (read?, engine?);
+        let ((digest, converted_from, held), engine) = (read?, engine?);
         // The digest identifies the loaded weights only if the file did not change in between.
         if let ModelSource::Path(path) = &scanned_model.source
             && FileSetFingerprint::for_model(path).ok() != digest.stamp
         {
             return Err(fail(&"file changed while it was being read"));
         }
-        Ok(LoadedModelEngine { engine, digest, held })
+        Ok(LoadedModelEngine { engine, digest, converted_from, held })
     }
 
     async fn start_engine(
@@ -800,7 +799,7 @@ impl ModelCache {
         let loaded = self.start_and_verify_model(&scanned_model, known).await;
         let mut state = self.state();
         match loaded {
-            Ok(LoadedModelEngine { engine, digest, held }) => {
+            Ok(LoadedModelEngine { engine, digest, converted_from, held }) => {
                 info!(
                     model = scanned_model.name,
                     engine = engine.build_id(),
@@ -815,7 +814,7 @@ impl ModelCache {
                 if let Some(history) = state.histories.get(&key) {
                     history.record_running(engine.process());
                 }
-                let model = LoadedModel { engine, digest: digest.digest.clone() };
+                let model = LoadedModel { engine, digest: digest.digest.clone(), converted_from };
                 if let Some(stamp) = digest.stamp {
                     lock(&self.files.digests).insert(stamp, digest);
                 }

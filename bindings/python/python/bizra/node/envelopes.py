@@ -71,32 +71,43 @@ class Envelopes:
         node = None if audience is None else hex_of(audience)
         return self._port.create(json.dumps(payload), ttl, parents, node, timeout)
 
-    def verify(self, envelope: EnvelopeLike, *, timeout: Optional[float] = None) -> Verification:
+    def verify(
+        self, envelope: EnvelopeLike, *, fresh: bool = True, timeout: Optional[float] = None
+    ) -> Verification:
         """Verifies an envelope without consuming it. The result is truthy if it is valid.
 
         Detects replays and reports parents unknown to this node. Never raises for bad data.
+        Pass ``fresh=False`` to accept an envelope past its TTL, such as that of a stored answer.
         """
-        return self._port.verify([_bytes(envelope)], timeout).wait()[0]
+        return self._port.verify([_bytes(envelope)], fresh, timeout).wait()[0]
 
     async def averify(
-        self, envelope: EnvelopeLike, *, timeout: Optional[float] = None
+        self, envelope: EnvelopeLike, *, fresh: bool = True, timeout: Optional[float] = None
     ) -> Verification:
         """Async version of :meth:`verify`."""
-        return (await answer(self._port.verify([_bytes(envelope)], timeout)))[0]
+        return (await answer(self._port.verify([_bytes(envelope)], fresh, timeout)))[0]
 
     def verify_many(
-        self, envelopes: Sequence[EnvelopeLike], *, timeout: Optional[float] = None
+        self,
+        envelopes: Sequence[EnvelopeLike],
+        *,
+        fresh: bool = True,
+        timeout: Optional[float] = None,
     ) -> List[Verification]:
         """Verifies a batch of up to 1024 envelopes, 64 MiB in total, each independently."""
         items = [_bytes(envelope) for envelope in listed(envelopes)]
-        return self._port.verify(items, timeout).wait()
+        return self._port.verify(items, fresh, timeout).wait()
 
     async def averify_many(
-        self, envelopes: Sequence[EnvelopeLike], *, timeout: Optional[float] = None
+        self,
+        envelopes: Sequence[EnvelopeLike],
+        *,
+        fresh: bool = True,
+        timeout: Optional[float] = None,
     ) -> List[Verification]:
         """Async version of :meth:`verify_many`."""
         items = [_bytes(envelope) for envelope in listed(envelopes)]
-        return await answer(self._port.verify(items, timeout))
+        return await answer(self._port.verify(items, fresh, timeout))
 
     def consume(self, envelope: EnvelopeLike, *, timeout: Optional[float] = None) -> Verification:
         """Verifies an envelope and accepts it once; a second attempt gives ``RejectReplay``.

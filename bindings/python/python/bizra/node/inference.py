@@ -62,6 +62,10 @@ class Answer:
     tokens_per_second: float
     #: Signed envelope that proves the answer.
     envelope: PCIEnvelope
+    #: Salt of the envelope's ``prompt_hash``. Whoever has it can confirm a guess of the prompt.
+    salt: str
+    #: Name with which a model server replied, if it is not ``model``; otherwise None.
+    served_model: Optional[str]
 
     def __str__(self) -> str:
         return self.text

@@ -1,0 +1,199 @@
+//! llama.cpp as a checker. Its server returns no logits for prompt tokens, so it is asked for one token at a time, each
+//! time with the claimed tokens so far as the prompt. The prompt cache makes that as fast as generating.
+
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::answer::ServerError;
+use bizra_domain::inference::check::{
+    AnswerEvidence, CANDIDATES_MAX, ClaimedAnswer, candidate_count,
+};
+use bizra_domain::inference::continuation::AnswerPrefix;
+use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use bizra_engine::check::{
+    Prediction, RawAnswer, SENTINEL, TeacherForcing, TokenPiece, read_answer,
+};
+use bizra_engine::sampler::REPEAT_LAST_N;
+use jiff::Timestamp;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::LlamaServer;
+
+/// Biases, tried in order, that make the server select a known token. It reports no probabilities if it selects one that
+/// ends inside a character. The other tokens keep their ratios as long as their probabilities fit an `f32`.
+const ANCHOR_BIASES: [f64; 2] = [55.0, 90.0];
+
+/// Text of the tool result after an answer's calls, at which the answer's rendering is cut.
+const RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
+
+struct LlamaChecker<'s> {
+    server: &'s LlamaServer,
+    request: &'s InferenceRequest,
+    prompt: Vec<u32>,
+    /// A token that no answer needs, which the server is made to select.
+    anchor: u32,
+    /// Whether the answer's text includes the template's control tokens.
+    has_markup: bool,
+}
+
+fn unreadable(what: &str) -> ServerError {
+    ServerError::Unreadable(format!("no {what} in the response"))
+}
+
+/// Reads a token whose text is in `field`, as a string or as a list of bytes.
+fn parse_piece(token: &Value, field: &str) -> Option<TokenPiece> {
+    let bytes =
+        token[field].as_str().map(Vec::from).or_else(|| Vec::deserialize(&token[field]).ok())?;
+    Some(TokenPiece { id: u32::deserialize(&token["id"]).ok()?, bytes })
+}
+
+impl TeacherForcing for LlamaChecker<'_> {
+    type Error = ServerError;
+
+    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ServerError> {
+        let body =
+            json!({ "content": text, "with_pieces": true, "parse_special": self.has_markup });
+        let response = self.server.server.request_json("tokenize", Some(&body)).await?;
+        let tokens = response["tokens"]
+            .as_array()
+            .and_then(|all| all.iter().map(|it| parse_piece(it, "piece")).collect());
+        tokens.ok_or_else(|| unreadable("tokens"))
+    }
+
+    async fn predict(
+        &mut self,
+        answer: &[u32],
+        from: usize,
+    ) -> Result<Vec<Prediction>, ServerError> {
+        let sampling = &self.request.sampling;
+        let count = candidate_count(sampling).unwrap_or(CANDIDATES_MAX) + 1;
+        let mut failure = unreadable("probabilities");
+        for anchor_bias in ANCHOR_BIASES {
+            let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
+            let body = json!({
+                "prompt": ([&self.prompt, &answer[..from]].concat()),
+                "n_predict": 1,
+                "cache_prompt": true,
+                "samplers": ["penalties", "top_k"],
+                "top_k": count,
+                "mirostat": 0,
+                "repeat_last_n": REPEAT_LAST_N,
+                "repeat_penalty": sampling.repeat_penalty.unwrap_or(1.0),
+                "frequency_penalty": sampling.frequency_penalty.unwrap_or(0.0),
+                "presence_penalty": sampling.presence_penalty.unwrap_or(0.0),
+                "logit_bias": biases.chain([(self.anchor, anchor_bias)]).collect::<Vec<_>>(),
+                "n_probs": count,
+                // Probabilities before sampling would make the server sort the whole vocabulary.
+                "post_sampling_probs": true,
+                "response_fields": ["completion_probabilities"],
+            });
+            let response = match self.server.server.request_json("completion", Some(&body)).await {
+                Err(error @ ServerError::Refused(_)) => {
+                    failure = error;
+                    continue;
+                }
+                response => response?,
+            };
+            let top = response["completion_probabilities"][0]["top_probs"]
+                .as_array()
+                .into_iter()
+                .flatten();
+            let top = top.filter_map(|it| {
+                Some((parse_piece(it, "bytes")?, it["prob"].as_f64()?.ln() as f32))
+            });
+            let prediction: Prediction =
+                top.filter(|(piece, logit)| piece.id != self.anchor && logit.is_finite()).collect();
+            if !prediction.is_empty() {
+                return Ok(vec![prediction]);
+            }
+        }
+        Err(failure)
+    }
+}
+
+impl LlamaServer {
+    /// Checks whether this model generated `answer` at time `now`. Nothing else may run on the server meanwhile.
+    ///
+    /// # Errors
+    /// [`ServerError::CannotContinue`] if the chat template does not reproduce the answer's reasoning or tool calls, and
+    /// other errors if it rejects the conversation, the context window is too small, or the process fails.
+    pub(crate) async fn check_answer(
+        &self,
+        request: &InferenceRequest,
+        answer: &ClaimedAnswer,
+        now: Timestamp,
+    ) -> Result<AnswerEvidence, ServerError> {
+        let prompt_text = self.render_prompt(request, now).await?;
+        let body = json!({ "content": prompt_text, "add_special": true });
+        let prompt =
+            Vec::deserialize(&self.server.request_json("tokenize", Some(&body)).await?["tokens"]);
+        let prompt: Vec<u32> = prompt.map_err(|_| unreadable("tokens"))?;
+        let is_forced = request.tools.as_ref().is_some_and(|it| it.must_call);
+        let has_markup = !answer.reasoning.is_empty() || !answer.calls.is_empty() && !is_forced;
+        let raw = if has_markup {
+            let rendered = self.render_prompt(&with_answer(request, answer), now).await?;
+            let rendered =
+                rendered.strip_prefix(&prompt_text).and_then(|it| it.split(RESULT_MARKER).next());
+            rendered.and_then(|it| RawAnswer::from_rendered(it, answer)).ok_or_else(|| {
+                ServerError::CannotContinue(
+                    "the chat template does not reproduce this answer's reasoning or tool calls"
+                        .to_owned(),
+                )
+            })?
+        } else {
+            RawAnswer::from_text(request, answer)
+        };
+        let prompt_tokens = prompt.len();
+        let mut checker = LlamaChecker { server: self, request, prompt, anchor: 0, has_markup };
+        checker.anchor =
+            checker.tokenize(SENTINEL).await?.pop().ok_or_else(|| unreadable("tokens"))?.id;
+        let read = read_answer(&mut checker, request, &raw).await?;
+        let (request, answer) = (request.clone(), answer.clone());
+        let weighed = tokio::task::spawn_blocking(move || {
+            read.into_evidence(&request, &answer, prompt_tokens)
+        });
+        weighed.await.map_err(|error| ServerError::Refused(error.to_string()))
+    }
+
+    /// Returns the text that the model reads for `request`.
+    async fn render_prompt(
+        &self,
+        request: &InferenceRequest,
+        now: Timestamp,
+    ) -> Result<String, ServerError> {
+        let (kind, body, _) = self.prepare_request(request, 0, now).await?;
+        let rendered = match kind {
+            InferenceRequestKind::Chat => {
+                self.server.request_json("apply-template", Some(&body.into())).await?
+            }
+            _ => body.into(),
+        };
+        rendered["prompt"].as_str().map(str::to_owned).ok_or_else(|| unreadable("prompt"))
+    }
+}
+
+/// Appends `answer` to the conversation of `request`, in a way in which chat templates keep its reasoning: as a prefill,
+/// or before the results of its tool calls.
+fn with_answer(request: &InferenceRequest, answer: &ClaimedAnswer) -> InferenceRequest {
+    let mut prefix = request.prefix.as_deref().cloned().unwrap_or_default();
+    prefix.text += &answer.text;
+    prefix.thoughts += &answer.reasoning;
+    let Some((last, others)) = answer.calls.split_last() else {
+        return InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
+    };
+    let AnswerPrefix { text, thoughts, .. } = prefix;
+    let mut history = request.history.clone();
+    history.extend(request.messages().last().map(ChatTurn::from));
+    history.push(
+        ChatTurn::assistant(text).with_reasoning(thoughts).with_tool_calls(answer.calls.clone()),
+    );
+    history.extend(others.iter().map(|it| ChatTurn::tool_result(&it.id, RESULT_MARKER)));
+    let (prompt, call_id) = (RESULT_MARKER.to_owned(), Some(last.id.clone()));
+    InferenceRequest {
+        history,
+        prompt,
+        prompt_role: Role::Tool,
+        call_id,
+        prefix: None,
+        ..request.clone()
+    }
+}

@@ -1,0 +1,273 @@
+//! `bizra check-endpoint`: tests whether somebody else's server runs the model that it claims.
+
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Instant;
+
+use bizra_backends::openai::OpenAiServer;
+use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
+use bizra_domain::inference::answer::{GenerationEvent, ServerError};
+use bizra_domain::inference::check::{
+    AnswerEvidence, CheckVerdict, ClaimedAnswer, REFUSAL_LOG_RATIO,
+};
+use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
+use bizra_domain::inference::{FinishReason, InferenceRequest};
+use bizra_engine::model::ModelSource;
+use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use jiff::Timestamp;
+use serde_json::json;
+
+use crate::commands::{CommandOutputStreams, read_text};
+use crate::envelope::{CANNOT_CHECK, INVALID, VALID};
+use crate::replay::{describe_evidence, new_checker, resolve_model};
+use crate::target::NodeConnectionOptions;
+
+/// Number of requests that are sent at once.
+const PARALLEL: usize = 4;
+
+/// Share of refused answers that chance may explain: ten times the rate that an honest server must stay under.
+const REFUSED_SHARE_MAX: f64 = 0.05;
+
+/// Open-ended tasks, in which a model has many choices. `@` stands for one of [`SUBJECTS`].
+const TASKS: [&str; 4] = [
+    "Write a story about @.",
+    "Write an essay on @.",
+    "Explain @ to a child.",
+    "Write a letter to a friend about @.",
+];
+const SUBJECTS: [&str; 8] = [
+    "a lighthouse",
+    "bread",
+    "prime numbers",
+    "a lost key",
+    "volcanoes",
+    "an old map",
+    "bees",
+    "a night train",
+];
+
+/// Arguments of `bizra check-endpoint`.
+#[derive(Debug, Args)]
+pub(super) struct CheckEndpointArgs {
+    /// Base URL of the server, such as http://host:8080/v1
+    #[arg(id = "endpoint", value_name = "URL")]
+    url: String,
+    /// Model that the server claims to run: a GGUF file, or the name of an installed model
+    #[arg(long, value_name = "FILE|NAME")]
+    model: PathBuf,
+    /// Name of that model at the server [default: its only model]
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// API key of the server
+    #[arg(long, value_name = "KEY", env = "BIZRA_ENDPOINT_KEY", hide_env_values = true)]
+    api_key: Option<String>,
+    /// Number of answers to request, up to 1000
+    #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    answers: u16,
+    /// Maximum tokens per answer
+    #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = clap::value_parser!(u16).range(1..))]
+    max_tokens: u16,
+    /// File with one prompt per line, which the server cannot have prepared for [default: built-in prompts]
+    #[arg(long, value_name = "FILE")]
+    prompts: Option<PathBuf>,
+}
+
+/// Asks the server for answers, checks each against the model, and returns the exit code.
+///
+/// llama.cpp is asked to sample with a seed. Other servers have other samplers, so they are asked for greedy decoding.
+///
+/// # Errors
+/// Fails if the model cannot be read, or the server is unreachable or rejects a request.
+pub(super) async fn run(
+    args: CheckEndpointArgs,
+    target: &NodeConnectionOptions,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let config = target.config()?;
+    let source = ModelSource::Path(resolve_model(&config, &args.model));
+    let (mut checker, header) = new_checker(source, &config)
+        .map_err(|reason| CliError::Usage(format!("--model {}: {reason}", args.model.display())))?;
+    let failed = |error: ServerError| CliError::Usage(format!("{} {error}", args.url));
+    let options = ConnectOptions {
+        api_key: args.api_key.as_deref().map(Into::into),
+        ca_file: target.ca.clone(),
+        closes_connections: true,
+        proxy: None,
+    };
+    let server = OpenAiServer::new(&args.url, ServerTimeouts::default(), &options)
+        .map_err(failed)?
+        .with_pinned_samplers();
+    // Listing the models also detects llama.cpp.
+    let name = match (args.name, server.models().await) {
+        (Some(name), _) => name,
+        (None, Ok(mut models)) if models.len() == 1 => models.remove(0).name,
+        (None, Ok(models)) => {
+            let names: Vec<_> = models.iter().take(20).map(|it| it.name.as_str()).collect();
+            return Err(CliError::Usage(format!(
+                "choose one of the server's models with --name: {}",
+                printable::escape_line(&names.join(", "))
+            )));
+        }
+        (None, Err(error)) => return Err(failed(error)),
+    };
+    let random = || {
+        getrandom::u32()
+            .map_err(|error| CliError::Usage(format!("failed to get random bytes: {error}")))
+    };
+    let mut prompts = match &args.prompts {
+        Some(file) => {
+            read_text(file)?.lines().filter(|it| !it.trim().is_empty()).map(str::to_owned).collect()
+        }
+        None => SUBJECTS
+            .iter()
+            .flat_map(|subject| TASKS.map(|task| task.replace('@', subject)))
+            .collect::<Vec<_>>(),
+    };
+    let first = random()? as usize % prompts.len().max(1);
+    prompts.rotate_left(first);
+    let mut requests = Vec::new();
+    // At temperature 0 a repeated prompt would repeat its evidence.
+    let count = if server.is_llama_cpp() { usize::MAX } else { prompts.len() };
+    for prompt in prompts.iter().cycle().take(count.min(args.answers.into())) {
+        let raw = RawInferenceRequest {
+            prompt: prompt.clone(),
+            form: if header.has_template {
+                InferenceRequestKind::Chat
+            } else {
+                InferenceRequestKind::Completion
+            },
+            max_tokens: Some(args.max_tokens.into()),
+            temperature: (!server.is_llama_cpp()).then_some(0.0),
+            seed: server.is_llama_cpp().then_some(i64::from(random()? >> 1)),
+            ..RawInferenceRequest::default()
+        };
+        let request = raw
+            .validate(&RequestLimits::default())
+            .map_err(|error| CliError::Usage(error.to_string()))?;
+        requests.push(InferenceRequest {
+            sampling: request.sampling.clone().with_engine_defaults(),
+            ..request
+        });
+    }
+
+    let (mut answers, mut weighed) = (Vec::new(), Vec::new());
+    for batch in requests.chunks(PARALLEL) {
+        // Checking waits for the whole batch, in case the server shares this machine's cores.
+        let claimed = pin!(
+            stream::iter(batch).map(|it| request_answer(&server, &name, it)).buffered(PARALLEL)
+        );
+        for (request, answer) in
+            batch.iter().zip(claimed.try_collect::<Vec<_>>().await.map_err(failed)?)
+        {
+            let began = Instant::now();
+            let checked = Box::pin(checker.check(request, &answer, Timestamp::now())).await;
+            let (verdict, detail) = match checked
+                .as_ref()
+                .map(|it| (it.verdict(), describe_evidence(it)))
+            {
+                Ok((CheckVerdict::Accepted, detail)) => ("accepted", detail),
+                Ok((CheckVerdict::Refused, detail)) => ("not accepted", detail),
+                Ok((CheckVerdict::CannotCheck(reason), _)) => ("cannot check", reason.to_owned()),
+                Err(reason) => ("cannot check", reason.clone()),
+            };
+            if !output.is_json {
+                writeln!(
+                    output.out,
+                    "{}/{}  {verdict}: {}",
+                    answers.len() + 1,
+                    requests.len(),
+                    printable::escape_line(&detail)
+                )?;
+            }
+            let evidence = checked.ok();
+            weighed.extend(evidence.filter(|_| verdict != "cannot check"));
+            answers.push(json!({
+                "prompt": request.prompt, "seed": request.sampling.seed, "text": answer.text, "verdict": verdict,
+                "detail": detail, "evidence": evidence, "check_ms": began.elapsed().as_millis(),
+            }));
+        }
+    }
+    let (code, verdict) = server_verdict(&weighed, answers.len());
+    let total: f64 = weighed.iter().map(AnswerEvidence::weight).sum();
+    let report = json!({ "accepted": code == VALID, "verdict": verdict, "log_likelihood_ratio": total, "answers": answers });
+    output.print(&report, |_| format!("{verdict}\n"))?;
+    Ok(code)
+}
+
+/// Sums the evidence of the answers that could be checked, out of `requested`.
+fn server_verdict(weighed: &[AnswerEvidence], requested: usize) -> (u8, &'static str) {
+    let refused = weighed.iter().filter(|it| it.weight() >= REFUSAL_LOG_RATIO).count();
+    // Fitting answers must not outweigh those of a server that cheats now and then.
+    let has_many_refused = refused as f64 > REFUSED_SHARE_MAX * weighed.len() as f64;
+    match weighed.iter().map(AnswerEvidence::weight).sum::<f64>() {
+        total if total >= REFUSAL_LOG_RATIO || has_many_refused && refused > 1 => (
+            INVALID,
+            "not accepted: the server does not run this model file with the requested parameters",
+        ),
+        total
+            if total <= -REFUSAL_LOG_RATIO
+                && !has_many_refused
+                && 2 * weighed.len() > requested =>
+        {
+            (VALID, "accepted: the answers are those of this model file")
+        }
+        _ => (
+            CANNOT_CHECK,
+            "cannot check: too little evidence; if the answers above were checked, ask for more or longer ones",
+        ),
+    }
+}
+
+async fn request_answer(
+    server: &OpenAiServer,
+    model: &str,
+    request: &InferenceRequest,
+) -> Result<ClaimedAnswer, ServerError> {
+    let (mut events, mut answer) =
+        (server.generate(model, request).await?, ClaimedAnswer::default());
+    loop {
+        match events.next().await? {
+            GenerationEvent::Text(text) => answer.text += &text,
+            GenerationEvent::Thought(text) => answer.reasoning += &text,
+            GenerationEvent::End(end) => {
+                return Ok(ClaimedAnswer {
+                    is_ended: end.finish_reason == FinishReason::Stop,
+                    prompt_tokens: end.prompt_tokens,
+                    ..answer
+                });
+            }
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bizra_domain::inference::check::Discrepancy;
+
+    use super::*;
+
+    #[test]
+    fn fitting_tokens_do_not_hide_injected_ones() {
+        let honest = AnswerEvidence {
+            tokens: 64,
+            impossible_tokens: 0,
+            log_likelihood_ratio: -30.0,
+            discrepancy: Discrepancy::Weights,
+            is_complete: true,
+            has_same_prompt: true,
+            has_ambiguous_tokens: false,
+        };
+        for (injected, of, code) in
+            [(0, 4, VALID), (1, 4, CANNOT_CHECK), (2, 4, INVALID), (4, 4, INVALID), (2, 500, VALID)]
+        {
+            let mut answers = vec![honest; of];
+            answers[..injected].iter_mut().for_each(|it| it.impossible_tokens = 1);
+            assert_eq!(server_verdict(&answers, of).0, code, "{injected} of {of}");
+        }
+    }
+}

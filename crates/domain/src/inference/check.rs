@@ -1,0 +1,201 @@
+//! Inputs and verdicts of the check whether a model generated an answer. The statistics are in `bizra_engine::check`.
+
+use serde::{Deserialize, Serialize};
+
+use crate::inference::conversation::InferenceRequestKind;
+use crate::inference::tools::{AnswerFormat, ToolCall};
+use crate::inference::{
+    FinishReason, GenerationResult, InferenceRequest, MIN_P_DEFAULT, Sampling, TOP_P_DEFAULT,
+};
+
+/// Log-likelihood ratio at which an answer is refused: 20 to 1. Measured error rates are in `docs/models.md`.
+pub const REFUSAL_LOG_RATIO: f64 = 3.0;
+
+/// Maximum number of likeliest tokens that a check considers at each position.
+pub const CANDIDATES_MAX: usize = 256;
+
+/// Smallest `min_p` that leaves at most [`CANDIDATES_MAX`] candidates.
+const MIN_P_MIN: f64 = 1.0 / CANDIDATES_MAX as f64;
+
+/// An answer that a model is claimed to have generated.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimedAnswer {
+    /// Text of the answer.
+    pub text: String,
+    /// Reasoning before the text, if the engine returned it separately.
+    pub reasoning: String,
+    /// Tool calls after the text.
+    pub calls: Vec<ToolCall>,
+    /// Text of each token of structured output or a forced tool call. A grammar forces unusual tokens, which cannot be
+    /// recovered from the text.
+    pub token_texts: Vec<String>,
+    /// Whether the model or a stop sequence ended the answer, and not a limit.
+    pub is_ended: bool,
+    /// Number of prompt tokens that the writer counted, if it is exact.
+    pub prompt_tokens: Option<usize>,
+}
+
+impl From<&GenerationResult> for ClaimedAnswer {
+    fn from(result: &GenerationResult) -> Self {
+        Self {
+            text: result.text.clone(),
+            reasoning: result.reasoning.clone(),
+            calls: result.calls.clone(),
+            token_texts: result.token_texts.clone(),
+            is_ended: matches!(result.finish_reason, FinishReason::Stop | FinishReason::ToolCalls),
+            prompt_tokens: (!result.is_estimated).then_some(result.prompt_tokens),
+        }
+    }
+}
+
+/// Whether `token_texts` spell exactly the `text`, or the one forced tool call in `calls`.
+pub fn token_texts_match(token_texts: &[String], text: &str, calls: &[ToolCall]) -> bool {
+    let spelled = token_texts.concat();
+    match calls {
+        [] => spelled == text,
+        [call] => ToolCall::parse_constrained_output(&spelled).is_some_and(|it| {
+            text.is_empty() && (&it.name, &it.arguments) == (&call.name, &call.arguments)
+        }),
+        _ => false,
+    }
+}
+
+/// Returns the number of likeliest tokens that a check needs at each position; `None` if `sampling` may select one beyond
+/// [`CANDIDATES_MAX`].
+pub fn candidate_count(sampling: &Sampling) -> Option<usize> {
+    let Sampling { top_k, min_p, .. } = sampling.clone().with_engine_defaults();
+    // A few more than `top_k`, since rounding decides which are the last.
+    match top_k.unwrap_or(1) as usize {
+        _ if sampling.temperature == Some(0.0) => Some(16),
+        top_k @ 1..=248 => Some(top_k + 8),
+        _ => min_p.is_some_and(|it| it >= MIN_P_MIN).then_some(CANDIDATES_MAX),
+    }
+}
+
+/// Whether `sampling` leaves or forces many ways to spell one text, so that an answer's tokens cannot be recovered.
+pub fn allows_unusual_tokens(sampling: &Sampling) -> bool {
+    let exceeds = |value: Option<f64>, neutral: f64, limit: f64| {
+        value.is_some_and(|it| (it - neutral).abs() > limit)
+    };
+    let is_flat = sampling.min_p.is_some_and(|it| it < MIN_P_DEFAULT)
+        && sampling.temperature != Some(0.0)
+        && (sampling.temperature > Some(1.0) || sampling.top_p > Some(TOP_P_DEFAULT));
+    is_flat
+        || !sampling.logit_bias.is_empty()
+        || exceeds(sampling.frequency_penalty, 0.0, 0.5)
+        || exceeds(sampling.presence_penalty, 0.0, 1.5)
+        || exceeds(sampling.repeat_penalty, 1.0, 0.35)
+}
+
+impl InferenceRequest {
+    /// Whether a grammar constrains the whole answer: structured output, or a forced tool call.
+    pub fn is_constrained(&self) -> bool {
+        self.format.is_some() || self.tools.as_ref().is_some_and(|it| it.must_call)
+    }
+}
+
+impl ClaimedAnswer {
+    /// Returns why no engine can check this answer to `request`, if so.
+    pub fn unsupported_reason(&self, request: &InferenceRequest) -> Option<&'static str> {
+        let is_constrained = request.is_constrained();
+        Some(
+            if !matches!(
+                request.form,
+                InferenceRequestKind::Chat | InferenceRequestKind::Completion
+            ) {
+                "only chats and text completions can be checked"
+            } else if request.has_images() {
+                "answers to images cannot be checked"
+            } else if matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_))) {
+                "answers that follow a GBNF grammar cannot be checked"
+            } else if candidate_count(&request.sampling).is_none() {
+                "the sampler could choose among too many tokens; set top_k to at most 248, or min_p to at least 0.004"
+            } else if is_constrained && !self.reasoning.is_empty() {
+                "structured output after reasoning cannot be checked"
+            } else if is_constrained
+                && !token_texts_match(&self.token_texts, &self.text, &self.calls)
+            {
+                "the tokens of this structured output were not recorded"
+            } else {
+                return None;
+            },
+        )
+    }
+}
+
+/// Difference between the claim and the way in which an answer was generated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Discrepancy {
+    /// Another model or quantization.
+    Weights,
+    /// A higher or lower temperature.
+    Temperature,
+    /// Another seed.
+    Seed,
+}
+
+/// Result of checking one answer against a model.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AnswerEvidence {
+    /// Number of tokens that were tested. Tokens that a schema may have forced are not.
+    pub tokens: usize,
+    /// Number of those tokens that the sampler cannot have selected.
+    pub impossible_tokens: usize,
+    /// Natural log of how much likelier the answer is from a dishonest writer than from an honest one. The values of
+    /// different answers add up.
+    pub log_likelihood_ratio: f64,
+    /// Likeliest explanation, if the writer is dishonest.
+    pub discrepancy: Discrepancy,
+    /// Whether the check reached the end of the answer.
+    pub is_complete: bool,
+    /// Whether the checker's prompt has as many tokens as the writer claims, or the writer claims nothing.
+    pub has_same_prompt: bool,
+    /// Whether the sampler may have spelled words with unusual tokens so often that a mismatch proves nothing.
+    pub has_ambiguous_tokens: bool,
+}
+
+/// Verdict on whether a model generated an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CheckVerdict {
+    /// Nothing speaks against it. For a short answer that says little.
+    Accepted,
+    /// The model did not generate it with these parameters.
+    Refused,
+    /// Neither can be said, for this reason.
+    CannotCheck(&'static str),
+}
+
+impl AnswerEvidence {
+    /// Returns what this answer adds to the evidence against its writer, as a log-likelihood ratio. An impossible token
+    /// outweighs the fitting ones around it, and an answer that was not read to its end earns no credit.
+    pub fn weight(&self) -> f64 {
+        let least = match self {
+            Self { impossible_tokens: 1.., .. } => REFUSAL_LOG_RATIO + 1.0,
+            Self { is_complete: false, .. } => 0.0,
+            _ => f64::NEG_INFINITY,
+        };
+        self.log_likelihood_ratio.max(least)
+    }
+
+    /// Judges the answer by itself.
+    pub fn verdict(&self) -> CheckVerdict {
+        let is_refuted = self.weight() >= REFUSAL_LOG_RATIO;
+        match self {
+            Self { has_ambiguous_tokens: true, .. } if is_refuted => CheckVerdict::CannotCheck(
+                "the answer does not fit, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
+            ),
+            _ if is_refuted && self.has_same_prompt => CheckVerdict::Refused,
+            _ if is_refuted => CheckVerdict::CannotCheck(
+                "the answer does not fit, but this engine renders the prompt differently than the writer did",
+            ),
+            Self { tokens: 0, is_complete: true, .. } => {
+                CheckVerdict::CannotCheck("the model could choose none of the tokens freely")
+            }
+            Self { is_complete: false, .. } => CheckVerdict::CannotCheck(
+                "the tokens of a part of the answer cannot be recovered from its text",
+            ),
+            _ => CheckVerdict::Accepted,
+        }
+    }
+}

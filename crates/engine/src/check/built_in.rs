@@ -1,0 +1,126 @@
+//! The built-in engine as a checker, which reads a batch of tokens per forward pass.
+
+use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer, candidate_count};
+use bizra_domain::inference::{BackendError, InferenceRequest};
+use futures_util::FutureExt;
+
+use super::{Prediction, RawAnswer, TeacherForcing, TokenPiece, read_answer};
+use crate::generate::{GenerateLimits, backend_failure, bad_request_error, map_forward_error};
+use crate::model::EdgeModel;
+use crate::sampler::{Candidate, Sampler};
+use crate::session::{ForwardPassError, InferenceSession};
+
+/// Extra KV cache, in tokens, for a tokenization that is longer than the canonical one.
+const SPARE_TOKENS: usize = 64;
+
+struct BuiltInChecker<'m> {
+    model: &'m EdgeModel,
+    session: InferenceSession<'m>,
+    /// Tokens in the session's KV cache.
+    cached: Vec<u32>,
+    prompt: Vec<u32>,
+    sampler: Sampler,
+    candidate_count: usize,
+    batch_tokens: usize,
+    should_stop: &'m dyn Fn() -> bool,
+}
+
+impl BuiltInChecker<'_> {
+    fn piece(&self, id: u32) -> TokenPiece {
+        TokenPiece { id, bytes: self.model.vocabulary().token_bytes(id).to_vec() }
+    }
+}
+
+impl TeacherForcing for BuiltInChecker<'_> {
+    type Error = BackendError;
+
+    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, BackendError> {
+        Ok(self.model.encode(text).into_iter().map(|id| self.piece(id)).collect())
+    }
+
+    async fn predict(
+        &mut self,
+        answer: &[u32],
+        from: usize,
+    ) -> Result<Vec<Prediction>, BackendError> {
+        let all = [&self.prompt, answer].concat();
+        // The logits at this token are the first prediction.
+        let first = self.prompt.len() + from - 1;
+        let reused = self.cached.iter().zip(&all[..first]).take_while(|(a, b)| a == b).count();
+        self.session.truncate(reused);
+        let failed = |error| match error {
+            ForwardPassError::ContextFull { tokens, capacity } => {
+                BackendError::TooLong { tokens, context: capacity }
+            }
+            error => map_forward_error(error),
+        };
+        if reused < first {
+            self.session
+                .forward(&all[reused..first], self.batch_tokens, self.should_stop)
+                .map_err(failed)?;
+        }
+        let (mut sampler, mut predictions) = (self.sampler.clone(), Vec::new());
+        sampler.accept(&all[..first]);
+        let mut on_logits = |logits: &[f32]| {
+            sampler.accept(&[all[first + predictions.len()]]);
+            predictions.push(sampler.top_candidates(logits, self.candidate_count));
+        };
+        self.session
+            .forward_all_logits(&all[first..], self.batch_tokens, self.should_stop, &mut on_logits)
+            .map_err(failed)?;
+        self.cached = all;
+        let with_text =
+            |top: Vec<Candidate>| top.iter().map(|it| (self.piece(it.token), it.logit)).collect();
+        let predictions =
+            predictions.into_iter().map(|it| it.map(with_text)).collect::<Option<_>>();
+        predictions
+            .ok_or_else(|| backend_failure("the model is broken: its logits are NaN or infinite"))
+    }
+}
+
+/// Checks whether `model` generated `answer`, which has no separate reasoning, and no tool call unless it was forced.
+/// Blocks for about as long as a prefill of prompt and answer.
+///
+/// # Errors
+/// [`BackendError::Rejected`] if the chat template rejects the conversation, [`BackendError::TooLong`] if prompt and
+/// answer exceed the context window, [`BackendError::Cancelled`] if `should_stop` returns true, and
+/// [`BackendError::Failed`] if the model is broken.
+pub fn check_answer(
+    model: &EdgeModel,
+    request: &InferenceRequest,
+    answer: &ClaimedAnswer,
+    limits: GenerateLimits,
+    should_stop: &dyn Fn() -> bool,
+) -> Result<AnswerEvidence, BackendError> {
+    let forced = request.required_tool_call_as_json_schema();
+    let prompt =
+        model.prompt_tokens(forced.as_ref().unwrap_or(request)).map_err(bad_request_error)?;
+    if prompt.is_empty() {
+        return Err(bad_request_error("the prompt is empty after tokenization"));
+    }
+    let raw = RawAnswer::from_text(request, answer);
+    let answer_tokens: usize = raw.pieces.iter().map(|it| model.encode(it).len()).sum();
+    let context = model.properties().context_length.min(limits.context_tokens_max);
+    let (prompt_tokens, tokens) = (prompt.len(), prompt.len() + answer_tokens);
+    if tokens > context {
+        return Err(BackendError::TooLong { tokens, context });
+    }
+    let mut checker = BuiltInChecker {
+        model,
+        session: model
+            .session(tokens + answer_tokens / 4 + SPARE_TOKENS)
+            .map_err(map_forward_error)?,
+        cached: Vec::new(),
+        prompt,
+        sampler: Sampler::new(&request.sampling, 0),
+        candidate_count: candidate_count(&request.sampling)
+            .ok_or_else(|| bad_request_error("the sampler has too many candidates"))?,
+        batch_tokens: limits.prefill_chunk_tokens,
+        should_stop,
+    };
+    // This checker never waits.
+    let read = read_answer(&mut checker, request, &raw)
+        .now_or_never()
+        .ok_or(BackendError::Cancelled)??;
+    Ok(read.into_evidence(request, answer, prompt_tokens))
+}

@@ -1,0 +1,322 @@
+//! Likelihood ratio test of whether a model wrote an answer, by replaying the sampler with the answer's seed.
+//!
+//! Two engines never compute the same logits, so a tenth of an honest answer's tokens differ from those that the
+//! checker would draw. Each hypothesis about the writer is therefore simulated: the checker's logits plus Gaussian
+//! noise go through the sampler many times, and the share of runs that select the token with the seed's random number is
+//! that token's likelihood. A cheaper quantization needs more noise than rounding does.
+//!
+//! The writer's position in the random sequence is hidden, since older llama.cpp builds skip the draw for a single
+//! candidate and grammars draw twice. It is summed out with the forward algorithm (Rabiner, Proc. IEEE 77, 1989).
+//! A related test for vLLM's sampler is Token-DiFR (arXiv 2511.20621).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use bizra_domain::inference::check::Discrepancy;
+use bizra_domain::inference::{Sampling, TEMPERATURE_DEFAULT};
+
+use crate::sampler::{
+    Candidate, UniformDraws, by_logit_descending, cumulative_weights, truncate_candidates,
+};
+
+/// Standard deviations of the logit noise that rounding may cause. Between builds of llama.cpp, a model of 135
+/// million parameters lies between the two.
+const ROUNDING_NOISE: [f32; 2] = [0.06, 0.2];
+
+/// Standard deviations of the logit noise that stand for other weights.
+const SUBSTITUTE_NOISE: [f32; 2] = [0.45, 1.0];
+
+/// Difference from the claimed temperature that is tested for, in both directions.
+const TEMPERATURE_ERROR: f64 = 0.3;
+
+/// Simulated runs of the sampler per token and noise level.
+const RUNS: usize = 48;
+
+/// Probability that a token is an outlier, which no simulated run explains.
+const OUTLIER_RATE: f64 = 0.01;
+
+/// Outlier rate at the largest noise, which thereby stands for an unrelated model too.
+const UNRELATED_OUTLIER_RATE: f64 = 0.3;
+
+/// Probability per token that the writer drew one random number more or less than expected.
+const SLIP_RATE: f64 = 0.002;
+
+/// Probability per token that the writer started the random sequence again, as it does when an answer is resumed.
+const RESTART_RATE: f64 = 0.0002;
+
+/// Probability below which a position in the random sequence is no longer followed.
+const STATE_PROBABILITY_MIN: f64 = 1e-6;
+
+/// Distance from the top logit beyond which tokens are left out of the simulation; one has a probability under 0.1 %.
+const TAIL_GAP: f32 = 7.0;
+
+/// Logit increase that must make a token a candidate. Otherwise the model cannot have sampled it.
+pub(super) const GAP_MAX: f32 = 1.5;
+
+/// One token of an answer, with the model's prediction at its position.
+#[derive(Clone, Debug)]
+pub(super) struct ScoredToken {
+    pub(super) token: u32,
+    /// The likeliest tokens, the likeliest first.
+    pub(super) candidates: Vec<Candidate>,
+    /// Whether a grammar may have overruled the sampler here. Such a token is no evidence.
+    pub(super) is_constrained: bool,
+}
+
+/// Whether the sampler could have selected `token` from `candidates`, allowing for rounding.
+pub(super) fn is_possible(token: u32, candidates: &[Candidate], sampling: &Sampling) -> bool {
+    let mut raised = candidates.to_vec();
+    raised.iter_mut().filter(|it| it.token == token).for_each(|it| it.logit += GAP_MAX);
+    raised.sort_by(by_logit_descending);
+    truncate_candidates(&mut raised, sampling);
+    raised.iter().any(|it| it.token == token)
+}
+
+/// Outcome of one simulated run of the sampler.
+struct SamplerRun {
+    /// Random numbers that select the answer's token; empty if it is no candidate.
+    selecting: Range<f64>,
+    has_one_candidate: bool,
+}
+
+/// The writer's position in the seed's random sequence.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct DrawState {
+    /// Whether the writer skips the draw when one candidate is left, as llama.cpp b9222 does.
+    skips_draws: bool,
+    /// Number of random numbers used so far.
+    used: usize,
+}
+
+/// An explanation of an answer, with the likelihood of its tokens so far.
+#[derive(Clone)]
+struct Hypothesis {
+    /// Difference from the claim; `None` if the writer is honest.
+    discrepancy: Option<Discrepancy>,
+    noise: f32,
+    temperature: f64,
+    /// Probability of each position in the random sequence; empty if the seed is not replayed.
+    states: Vec<(DrawState, f64)>,
+    log_likelihood: f64,
+}
+
+impl Hypothesis {
+    fn observe(&mut self, runs: &[SamplerRun], outlier_probability: f64, draws: &[f64]) {
+        let rate =
+            if self.noise < SUBSTITUTE_NOISE[1] { OUTLIER_RATE } else { UNRELATED_OUTLIER_RATE };
+        let (share, outlier) = ((1.0 - rate) / runs.len() as f64, rate * outlier_probability);
+        if self.states.is_empty() {
+            let widths: f64 = runs.iter().map(|run| run.selecting.end - run.selecting.start).sum();
+            self.log_likelihood += (share * widths + outlier).ln();
+            return;
+        }
+        self.log_likelihood += self.advance(|state| {
+            let mut by_draws = [0.0, outlier, 0.0];
+            for run in runs.iter().filter(|run| run.selecting.contains(&draws[state.used])) {
+                by_draws[usize::from(!(state.skips_draws && run.has_one_candidate))] += share;
+            }
+            by_draws
+        });
+    }
+
+    /// Follows a token at which a grammar may have rejected the first draw.
+    fn skip(&mut self) {
+        self.advance(|state| if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] });
+    }
+
+    /// Moves every state by one token, and returns that token's log likelihood. `likelihoods` gives the token's
+    /// probability in a state, split by whether it took 0, 1 or 2 random numbers.
+    fn advance(&mut self, likelihoods: impl Fn(DrawState) -> [f64; 3]) -> f64 {
+        let mut next: BTreeMap<DrawState, f64> = BTreeMap::new();
+        let mut total = 0.0;
+        for &(state, probability) in &self.states {
+            let by_draws = likelihoods(state).map(|it| it * probability);
+            let sum: f64 = by_draws.iter().sum();
+            total += sum;
+            let mut add =
+                |used, mass| *next.entry(DrawState { used, ..state }).or_default() += mass;
+            for (count, mass) in by_draws.into_iter().enumerate() {
+                let slipped = if count == 1 { 0.0 } else { SLIP_RATE * sum };
+                add(state.used + count, mass * (1.0 - 2.0 * SLIP_RATE - RESTART_RATE) + slipped);
+            }
+            add(0, RESTART_RATE * sum);
+        }
+        let normalized = next.into_iter().map(|(state, mass)| (state, mass / total));
+        self.states = normalized.filter(|it| it.1 >= STATE_PROBABILITY_MIN).collect();
+        total.ln()
+    }
+}
+
+/// Standard normal numbers, fixed so that a check always gives the same result (Box and Muller, 1958).
+static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
+    let mut draws = UniformDraws::new(0);
+    let mut normal = || {
+        let radius = (-2.0 * (1.0 - draws.draw()).ln()).sqrt();
+        (radius * (std::f64::consts::TAU * draws.draw()).cos()) as f32
+    };
+    // A prime, so that runs and positions do not repeat a pattern.
+    (0..8191).map(|_| normal()).collect()
+});
+
+/// Returns the candidates that remain in each of [`RUNS`] runs with this `noise`.
+fn simulate(
+    candidates: &[Candidate],
+    noise: f32,
+    sampling: &Sampling,
+    normals: &mut impl Iterator<Item = f32>,
+) -> Vec<Vec<Candidate>> {
+    let run = |_| {
+        let perturb =
+            |(it, normal): (&Candidate, f32)| Candidate { logit: it.logit + noise * normal, ..*it };
+        let mut noisy: Vec<Candidate> = candidates.iter().zip(&mut *normals).map(perturb).collect();
+        noisy.sort_unstable_by(by_logit_descending);
+        truncate_candidates(&mut noisy, sampling);
+        noisy
+    };
+    (0..RUNS).map(run).collect()
+}
+
+fn locate_token(token: u32, candidates: &[Candidate], temperature: f64) -> SamplerRun {
+    let selecting = candidates.iter().position(|it| it.token == token).map(|index| {
+        let sums = cumulative_weights(candidates, temperature);
+        let (before, total) =
+            (index.checked_sub(1).map_or(0.0, |it| sums[it]), sums[sums.len() - 1]);
+        before / total..sums[index] / total
+    });
+    SamplerRun {
+        selecting: selecting.unwrap_or_default(),
+        has_one_candidate: candidates.len() == 1,
+    }
+}
+
+/// Probability of `token` if it is an outlier: that of the untruncated distribution.
+fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
+    let Range { start, end } = locate_token(token, candidates, 1.0).selecting;
+    (end - start).max(1e-6)
+}
+
+fn hypotheses(sampling: &Sampling) -> Vec<Hypothesis> {
+    let temperature = sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
+    let is_seeded = sampling.seed.is_some() && temperature > 0.0;
+    let new = |discrepancy, noise, temperature| {
+        let start = [false, true].map(|skips_draws| (DrawState { skips_draws, used: 0 }, 0.5));
+        let replays = is_seeded && discrepancy != Some(Discrepancy::Seed);
+        let states = if replays { start.into() } else { Vec::new() };
+        Hypothesis { discrepancy, noise, temperature, states, log_likelihood: 0.0 }
+    };
+    let mut all = Vec::new();
+    for noise in ROUNDING_NOISE {
+        all.push(new(None, noise, temperature));
+        if temperature > 0.0 {
+            let others =
+                [(temperature - TEMPERATURE_ERROR).max(0.0), temperature + TEMPERATURE_ERROR];
+            all.extend(others.map(|other| new(Some(Discrepancy::Temperature), noise, other)));
+        }
+    }
+    all.extend(is_seeded.then(|| new(Some(Discrepancy::Seed), ROUNDING_NOISE[1], temperature)));
+    all.extend(SUBSTITUTE_NOISE.map(|noise| new(Some(Discrepancy::Weights), noise, temperature)));
+    all
+}
+
+/// Returns the random numbers that an answer of up to `tokens` tokens can use.
+fn seeded_draws(sampling: &Sampling, tokens: usize) -> Vec<f64> {
+    let mut seeded = UniformDraws::new(sampling.seed.unwrap_or_default());
+    (0..=2 * tokens).map(|_| seeded.draw()).collect()
+}
+
+/// Returns the candidates that are likely enough to be simulated.
+fn without_tail<'c>(candidates: &'c [Candidate], sampling: &Sampling) -> &'c [Candidate] {
+    let tail_gap = TAIL_GAP * sampling.temperature.unwrap_or_default().max(1.0) as f32;
+    let least = candidates.first().map_or(0.0, |top| top.logit - tail_gap);
+    &candidates[..candidates.partition_point(|it| it.logit >= least)]
+}
+
+/// Replay of an honest writer's sampler while the tokens are still being recovered, to choose between tokens that the
+/// text allows equally.
+pub(super) struct HonestSamplerReplay<'s> {
+    sampling: &'s Sampling,
+    draws: Vec<f64>,
+    initial: Hypothesis,
+    /// The tokens replayed so far, each with the state after it.
+    steps: Vec<(u32, Hypothesis)>,
+}
+
+impl<'s> HonestSamplerReplay<'s> {
+    /// Starts the replay of up to `tokens_max` tokens. `None` if neither a seed nor greedy decoding determines them.
+    pub(super) fn new(sampling: &'s Sampling, tokens_max: usize) -> Option<Self> {
+        let initial = hypotheses(sampling).into_iter().rfind(|it| it.discrepancy.is_none())?;
+        (sampling.seed.is_some() || sampling.temperature == Some(0.0)).then(|| Self {
+            sampling,
+            draws: seeded_draws(sampling, tokens_max),
+            initial,
+            steps: Vec::new(),
+        })
+    }
+
+    /// Returns the log likelihood of `tokens`, each given with the candidates at its position. Reuses the work for the
+    /// prefix that they share with the previous call's.
+    pub(super) fn log_likelihood<'c>(
+        &mut self,
+        tokens: impl Iterator<Item = (u32, &'c [Candidate])>,
+    ) -> f64 {
+        let mut log_likelihood = 0.0;
+        for (position, (token, candidates)) in tokens.enumerate() {
+            if self.steps.get(position).is_none_or(|step| step.0 != token) {
+                self.steps.truncate(position);
+                let mut state = self.steps.last().map_or(&self.initial, |step| &step.1).clone();
+                let mut normals = NORMALS.iter().copied().cycle();
+                let runs = simulate(
+                    without_tail(candidates, self.sampling),
+                    state.noise,
+                    self.sampling,
+                    &mut normals,
+                );
+                let runs: Vec<_> =
+                    runs.iter().map(|run| locate_token(token, run, state.temperature)).collect();
+                state.observe(&runs, outlier_probability(token, candidates), &self.draws);
+                self.steps.push((token, state));
+            }
+            log_likelihood = self.steps[position].1.log_likelihood;
+        }
+        log_likelihood
+    }
+}
+
+/// Returns the natural log of how much likelier `tokens` are from a dishonest writer than from an honest one, and the
+/// discrepancy that explains them best. Without a seed in `sampling`, only the tokens' probabilities are used.
+pub(super) fn log_likelihood_ratio(
+    tokens: &[ScoredToken],
+    sampling: &Sampling,
+) -> (f64, Discrepancy) {
+    let draws = seeded_draws(sampling, tokens.len());
+    let mut normals = NORMALS.iter().copied().cycle();
+    let mut hypotheses = hypotheses(sampling);
+    for scored in tokens {
+        if scored.is_constrained {
+            hypotheses.iter_mut().for_each(Hypothesis::skip);
+            continue;
+        }
+        let outlier = outlier_probability(scored.token, &scored.candidates);
+        let near = without_tail(&scored.candidates, sampling);
+        for group in hypotheses.chunk_by_mut(|a, b| a.noise == b.noise) {
+            let runs = simulate(near, group[0].noise, sampling, &mut normals);
+            for hypothesis in group {
+                let locate = |run: &Vec<_>| locate_token(scored.token, run, hypothesis.temperature);
+                hypothesis.observe(&runs.iter().map(locate).collect::<Vec<_>>(), outlier, &draws);
+            }
+        }
+    }
+
+    let (honest, others): (Vec<_>, Vec<_>) =
+        hypotheses.iter().partition(|it| it.discrepancy.is_none());
+    let best = |all: &[&Hypothesis]| {
+        let best = all.iter().max_by(|a, b| a.log_likelihood.total_cmp(&b.log_likelihood));
+        best.map_or((0.0, None), |it| (it.log_likelihood, it.discrepancy))
+    };
+    // The mean over the alternatives, not their maximum, keeps the ratio's expectation at most 1 for an honest writer.
+    let (top, discrepancy) = best(&others);
+    let mean =
+        others.iter().map(|it| (it.log_likelihood - top).exp()).sum::<f64>() / others.len() as f64;
+    (top + mean.ln() - best(&honest).0, discrepancy.unwrap_or(Discrepancy::Weights))
+}

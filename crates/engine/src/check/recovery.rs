@@ -1,0 +1,391 @@
+//! Recovers the tokens of an answer from its text.
+//!
+//! A model sometimes spells a word with other tokens than its tokenizer would. The canonical tokens are tried first.
+//! Where the model cannot have sampled one, a depth-first search tries the other likely tokens that the text starts with.
+//! Where several are possible, the seed decides.
+
+use std::collections::BTreeSet;
+
+use bizra_domain::inference::{MIN_P_DEFAULT, Sampling};
+
+use super::likelihood::{GAP_MAX, HonestSamplerReplay, is_possible};
+use super::{AnswerEnd, Prediction, RawAnswer, TeacherForcing, TokenPiece, to_candidate};
+use crate::sampler::Candidate;
+
+/// Text that is tokenized before a continuation and then dropped, so that a SentencePiece tokenizer does not add a space
+/// to the continuation. No token spans it.
+pub const SENTINEL: &str = "\u{1}";
+
+/// Tokens per forward pass. A wrong guess wastes the rest of its batch.
+const BATCH_TOKENS: usize = 128;
+
+/// Tokens per forward pass during a search, in which most guesses are wrong.
+const SEARCH_BATCH_TOKENS: usize = 3;
+
+/// Number of tokens before an impossible one at which another tokenization may have begun.
+const BACKTRACK_TOKENS: usize = 3;
+
+/// Maximum tokenizations tried for one impossible token.
+const GUESSES_MAX: usize = 24;
+
+/// Number of impossible tokens after which the search is given up: the answer is from another model.
+const FAILED_SEARCHES_MAX: usize = 4;
+
+/// Log-likelihood ratio by which another possible token must be favored to replace the canonical one: 4 to 1.
+const REPLACEMENT_LOG_RATIO: f64 = 1.4;
+
+/// A token of the answer with the prediction at its position.
+#[derive(Clone, Debug)]
+pub(super) struct RecoveredToken {
+    pub(super) piece: TokenPiece,
+    pub(super) candidates: Vec<Candidate>,
+    /// The candidates that the sampler may have been able to select.
+    pub(super) plausible: Vec<TokenPiece>,
+}
+
+/// A guess at the answer's tokens.
+#[derive(Clone, Default)]
+struct Tokenization {
+    /// Tokens whose predictions are known.
+    read: Vec<RecoveredToken>,
+    /// Length of `read`, in bytes.
+    offset: usize,
+    /// Further tokens, the next one last.
+    ahead: Vec<TokenPiece>,
+    /// Predictions for the first tokens of `ahead`, the next one last.
+    predicted: Vec<Prediction>,
+}
+
+/// Search for another tokenization around one impossible token.
+struct RetokenizationSearch {
+    /// Number of tokens that the search does not change.
+    kept: usize,
+    /// The tokenization after those tokens when the search began.
+    original: Tokenization,
+    /// Byte offset that ends the search when possible tokens reach it.
+    goal: usize,
+    /// Byte offsets and ids of the tokens tried.
+    tried: BTreeSet<(usize, u32)>,
+}
+
+/// Returns the canonical tokens of `text`, as far as they spell it. Empty if `text` starts inside a character.
+async fn tokenize<M: TeacherForcing>(
+    model: &mut M,
+    text: &[u8],
+) -> Result<Vec<TokenPiece>, M::Error> {
+    let Ok(decoded) = std::str::from_utf8(text) else { return Ok(Vec::new()) };
+    let mut tokens = model.tokenize(&format!("{SENTINEL}{decoded}")).await?.into_iter();
+    tokens.find(|it| it.bytes.ends_with(SENTINEL.as_bytes()));
+    let mut rest = text;
+    Ok(tokens
+        .take_while(|it| rest.strip_prefix(&it.bytes[..]).map(|after| rest = after).is_some())
+        .collect())
+}
+
+fn to_recovered(piece: TokenPiece, prediction: Prediction, sampling: &Sampling) -> RecoveredToken {
+    let min_p = if sampling.temperature == Some(0.0) {
+        1.0
+    } else {
+        sampling.min_p.unwrap_or(MIN_P_DEFAULT)
+    };
+    let least = prediction.first().map_or(0.0, |top| top.1) + (min_p as f32).ln() - GAP_MAX;
+    let candidates = prediction.iter().map(to_candidate).collect();
+    let plausible = prediction.into_iter().take_while(|it| it.1 >= least).map(|it| it.0).collect();
+    RecoveredToken { piece, candidates, plausible }
+}
+
+impl Tokenization {
+    /// Returns the prediction after `read`.
+    async fn predict<M: TeacherForcing>(
+        &mut self,
+        model: &mut M,
+        batch_tokens: usize,
+    ) -> Result<Prediction, M::Error> {
+        if self.predicted.is_empty() {
+            let ahead = self.ahead.iter().rev().take(batch_tokens);
+            let ids: Vec<u32> =
+                self.read.iter().map(|it| &it.piece).chain(ahead).map(|it| it.id).collect();
+            self.predicted = model.predict(&ids, self.read.len()).await?;
+            self.predicted.reverse();
+        }
+        Ok(self.predicted.pop().unwrap_or_default())
+    }
+
+    fn push(&mut self, token: RecoveredToken) {
+        self.offset += token.piece.bytes.len();
+        self.read.push(token);
+    }
+
+    /// Replaces the last token if the sampler more likely selected another with which `text` continues. Returns whether it
+    /// did.
+    fn prefer_sampled_token(&mut self, replay: &mut HonestSamplerReplay<'_>, text: &[u8]) -> bool {
+        let Some((last, earlier)) = self.read.split_last() else { return false };
+        let start = self.offset - last.piece.bytes.len();
+        let mut log_likelihood = |token| {
+            let earlier = earlier.iter().map(|it| (it.piece.id, &it.candidates[..]));
+            replay.log_likelihood(earlier.chain([(token, &last.candidates[..])]))
+        };
+        let others = last.plausible.iter().filter(|it| {
+            it.id != last.piece.id && !it.bytes.is_empty() && text[start..].starts_with(&it.bytes)
+        });
+        let best = others.map(|it| (log_likelihood(it.id), it)).max_by(|a, b| a.0.total_cmp(&b.0));
+        let Some((_, other)) =
+            best.filter(|it| it.0 > log_likelihood(last.piece.id) + REPLACEMENT_LOG_RATIO)
+        else {
+            return false;
+        };
+        let replaced = RecoveredToken { piece: other.clone(), ..last.clone() };
+        self.read.pop();
+        self.offset = start;
+        self.push(replaced);
+        true
+    }
+
+    /// Plans the canonical tokens of the rest of `text`.
+    async fn retokenize_rest<M: TeacherForcing>(
+        &mut self,
+        model: &mut M,
+        text: &[u8],
+    ) -> Result<(), M::Error> {
+        self.predicted.clear();
+        self.ahead = tokenize(model, &text[self.offset..]).await?;
+        self.ahead.reverse();
+        Ok(())
+    }
+
+    /// Replaces the latest token that has an untried alternative, dropping those after it. Returns whether there was one.
+    fn backtrack(
+        &mut self,
+        search: &mut RetokenizationSearch,
+        text: &[u8],
+        sampling: &Sampling,
+    ) -> bool {
+        while self.read.len() > search.kept && search.tried.len() < GUESSES_MAX {
+            let Some(mut last) = self.read.pop() else { break };
+            self.offset -= last.piece.bytes.len();
+            search.tried.insert((self.offset, last.piece.id));
+            let other = last.plausible.iter().find(|it| {
+                text[self.offset..].starts_with(&it.bytes)
+                    && !search.tried.contains(&(self.offset, it.id))
+                    && is_possible(it.id, &last.candidates, sampling)
+            });
+            if let Some(other) = other {
+                last.piece = other.clone();
+                self.push(last);
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Returns the tokens of `raw` with their predictions, and whether they reach its end.
+pub(super) async fn recover_tokens<M: TeacherForcing>(
+    model: &mut M,
+    raw: &RawAnswer,
+    sampling: &Sampling,
+) -> Result<(Vec<RecoveredToken>, bool), M::Error> {
+    let text = raw.pieces.concat().into_bytes();
+    let mut tokenization = Tokenization::default();
+    for piece in &raw.pieces {
+        tokenization.ahead.extend(tokenize(model, piece.as_bytes()).await?);
+    }
+    tokenization.ahead.reverse();
+    let end = match raw.end {
+        AnswerEnd::At(end) => end,
+        _ => text.len(),
+    };
+    let mut replay = HonestSamplerReplay::new(sampling, text.len() + 1);
+    let may_be_cut = matches!(raw.end, AnswerEnd::Cut | AnswerEnd::Undecodable);
+    let (mut search, mut settled, mut failed_searches) = (None::<RetokenizationSearch>, 0, 0);
+    while tokenization.offset < end {
+        let batch_tokens = if search.is_some() { SEARCH_BATCH_TOKENS } else { BATCH_TOKENS };
+        let prediction = tokenization.predict(model, batch_tokens).await?;
+        // Inside a character no token is canonical, so one that is never possible starts a search.
+        let unknown = TokenPiece { id: u32::MAX, bytes: Vec::new() };
+        let token = to_recovered(tokenization.ahead.pop().unwrap_or(unknown), prediction, sampling);
+        let rest = &text[tokenization.offset..];
+        let is_cut_token = |it: &TokenPiece| {
+            it.bytes.len() > rest.len()
+                && it.bytes.starts_with(rest)
+                && is_possible(it.id, &token.candidates, sampling)
+        };
+        if may_be_cut && token.plausible.iter().any(is_cut_token) {
+            break;
+        }
+        let fits = is_possible(token.piece.id, &token.candidates, sampling);
+        let (start, is_known) = (tokenization.offset, token.piece.id != u32::MAX);
+        tokenization.push(token);
+        if fits || is_known && (raw.is_tokenized || failed_searches >= FAILED_SEARCHES_MAX) {
+            let may_replace =
+                search.is_none() && !raw.is_tokenized && failed_searches < FAILED_SEARCHES_MAX;
+            if let Some(replay) = replay.as_mut().filter(|_| may_replace)
+                && tokenization.prefer_sampled_token(replay, &text)
+            {
+                tokenization.retokenize_rest(model, &text).await?;
+            }
+            search.take_if(|it| tokenization.offset >= it.goal);
+            continue;
+        }
+        let current = search.get_or_insert_with(|| {
+            let kept = tokenization.read.len().saturating_sub(1 + BACKTRACK_TOKENS).max(settled);
+            let original = Tokenization {
+                read: tokenization.read[kept..].to_vec(),
+                ahead: tokenization.ahead.clone(),
+                offset: tokenization.offset,
+                predicted: Vec::new(),
+            };
+            RetokenizationSearch {
+                kept,
+                original,
+                goal: tokenization.offset.max(start + 1),
+                tried: BTreeSet::new(),
+            }
+        });
+        tokenization.predicted.clear();
+        if tokenization.backtrack(current, &text, sampling) {
+            tokenization.retokenize_rest(model, &text).await?;
+            continue;
+        }
+        let Some(RetokenizationSearch { kept, original, .. }) = search.take() else { break };
+        tokenization.read.truncate(kept);
+        tokenization.read.extend(original.read);
+        (tokenization.offset, tokenization.ahead) = (original.offset, original.ahead);
+        (settled, failed_searches) = (tokenization.read.len(), failed_searches + 1);
+        let is_doubtful = |it: &mut RecoveredToken| {
+            let start = tokenization.offset - it.piece.bytes.len();
+            it.piece.id == u32::MAX
+                || raw
+                    .rebuilt
+                    .iter()
+                    .any(|range| range.start < tokenization.offset && start < range.end)
+        };
+        if tokenization.read.pop_if(is_doubtful).is_some() {
+            return Ok((tokenization.read, false));
+        }
+    }
+    if raw.end == AnswerEnd::EndToken {
+        let prediction = tokenization.predict(model, 0).await?;
+        // Engines do not say which control token ended an answer, so take the likeliest.
+        let end = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
+        let end = end.unwrap_or(TokenPiece { id: u32::MAX, bytes: Vec::new() });
+        tokenization.push(to_recovered(end, prediction, sampling));
+    }
+    Ok((tokenization.read, raw.end != AnswerEnd::Undecodable))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// A model that always writes the tokens of its script, and is lost after any other. Its tokenizer takes the longest
+    /// token.
+    struct ScriptedModel(Vec<u32>);
+
+    const TOKENS: [&[u8]; 9] =
+        [b"", b"\x01", b"un", b"usual", b"unusual", b" day", b"\xc3", b"\xa9", b"\xc3\xa9"];
+
+    fn piece(id: u32) -> TokenPiece {
+        TokenPiece { id, bytes: TOKENS[id as usize].to_vec() }
+    }
+
+    impl TeacherForcing for ScriptedModel {
+        type Error = ();
+
+        async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ()> {
+            let (mut rest, mut tokens) = (text.as_bytes(), Vec::new());
+            while let Some(next) = (1..9)
+                .map(piece)
+                .filter(|it| rest.starts_with(&it.bytes))
+                .max_by_key(|it| it.bytes.len())
+            {
+                rest = &rest[next.bytes.len()..];
+                tokens.push(next);
+            }
+            Ok(tokens)
+        }
+
+        async fn predict(&mut self, answer: &[u32], from: usize) -> Result<Vec<Prediction>, ()> {
+            let next = self
+                .0
+                .strip_prefix(&answer[..from])
+                .map_or(1, |rest| rest.first().copied().unwrap_or(0));
+            Ok(vec![vec![(piece(next), 0.0)]])
+        }
+    }
+
+    fn recover(script: &[u32], raw: RawAnswer) -> (Vec<u32>, bool) {
+        let mut model = ScriptedModel(script.to_vec());
+        let (tokens, is_complete) =
+            recover_tokens(&mut model, &raw, &Sampling::default()).now_or_never().unwrap().unwrap();
+        (tokens.iter().map(|it| it.piece.id).collect(), is_complete)
+    }
+
+    fn ended(text: &str) -> RawAnswer {
+        RawAnswer {
+            pieces: vec![text.to_owned()],
+            end: AnswerEnd::EndToken,
+            ..RawAnswer::default()
+        }
+    }
+
+    #[test]
+    fn unusual_spellings_are_recovered_even_inside_a_character() {
+        assert_eq!(
+            recover(&[2, 3, 5, 6, 7], ended("unusual day\u{e9}")),
+            (vec![2, 3, 5, 6, 7, 0], true)
+        );
+    }
+
+    #[test]
+    fn the_seed_decides_between_two_possible_tokenizations() {
+        struct UndecidedModel;
+        impl TeacherForcing for UndecidedModel {
+            type Error = ();
+
+            async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ()> {
+                ScriptedModel(Vec::new()).tokenize(text).await
+            }
+
+            async fn predict(&mut self, _: &[u32], from: usize) -> Result<Vec<Prediction>, ()> {
+                // "unusual" takes the random numbers up to 0.73, and "un" the rest.
+                Ok(vec![if from == 0 {
+                    vec![(piece(4), 1.0), (piece(2), 0.0)]
+                } else {
+                    vec![(piece(3), 0.0)]
+                }])
+            }
+        }
+        for (draws, expected) in [(0.0..0.5, vec![4]), (0.9..1.0, vec![2, 3])] {
+            let seed =
+                (0..).find(|it| draws.contains(&crate::sampler::UniformDraws::new(*it).draw()));
+            let sampling = Sampling { seed, temperature: Some(1.0), ..Sampling::default() };
+            let raw = RawAnswer { end: AnswerEnd::Limit, ..ended("unusual") };
+            let (tokens, _) = recover_tokens(&mut UndecidedModel, &raw, &sampling)
+                .now_or_never()
+                .unwrap()
+                .unwrap();
+            assert_eq!(tokens.iter().map(|it| it.piece.id).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn text_that_the_model_did_not_write_keeps_its_canonical_tokens() {
+        assert_eq!(recover(&[2, 5], ended("unusual day")), (vec![4, 5, u32::MAX], true));
+    }
+
+    #[test]
+    fn only_the_start_of_a_possible_token_may_precede_a_stop_sequence() {
+        let cut = |text| RawAnswer { end: AnswerEnd::Cut, ..ended(text) };
+        assert_eq!(recover(&[5, 4], cut(" dayun")), (vec![5], true));
+        assert_eq!(recover(&[5, 4], cut(" dayusual")), (vec![5, 3], true));
+    }
+
+    #[test]
+    fn an_impossible_token_in_rebuilt_markup_ends_the_check_without_counting() {
+        let raw = RawAnswer { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
+        assert_eq!(recover(&[4, 8], raw), (vec![4], false));
+    }
+}

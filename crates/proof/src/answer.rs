@@ -1,0 +1,275 @@
+//! Payload of the envelope that a node signs for an answer. Its schema is `AnswerPayload` in `docs/openapi.json`.
+//!
+//! A payload records what was asked, generated and by what. Nothing in it says that the answer is true.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+
+use crate::envelope::EnvelopeSummary;
+use crate::json::to_canonical_bytes;
+
+/// Value of a payload's `type` for an answer that passed the gates.
+pub const INFERENCE: &str = "inference";
+
+/// Value of a payload's `type` for an answer that the gates refused, whose text is not signed.
+pub const REFUSAL: &str = "refusal";
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Signed record of one answer. Fields that are false, empty or unknown are omitted.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct AnswerPayload {
+    /// `inference`, or `refusal` if the gates refused the answer.
+    pub r#type: String,
+    /// Id of the request, as in the node's logs.
+    pub request_id: String,
+    /// `sha256:` and the salted hash of the whole question; see `docs/signatures.md`. Earlier versions signed an
+    /// unsalted BLAKE3 digest of the last message here.
+    pub prompt_hash: String,
+    /// Kind of request, such as `completion` or `embedding`; omitted for a chat.
+    #[serde(skip_serializing_if = "is_default")]
+    pub form: Option<String>,
+    /// Parameters with which the answer was generated.
+    pub parameters: GenerationSettings,
+    /// Name of the model that the backend was asked for.
+    pub model: String,
+    /// Name with which a model server replied, if it is not `model`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub served_model: Option<String>,
+    /// Digest of the model. For a node's own engines, `sha256:` and the SHA-256 of the GGUF file.
+    #[serde(skip_serializing_if = "is_default")]
+    pub model_digest: Option<String>,
+    /// SHA-256 of each safetensors file on the hub from which the GGUF file was converted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub converted_from: Vec<String>,
+    /// Name and build of the engine, if a node's own engine generated the answer.
+    #[serde(skip_serializing_if = "is_default")]
+    pub engine: Option<String>,
+    /// Tier that answered: `Edge`, `Local` or `Pool`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tier: Option<String>,
+    /// Tier that the client asked for.
+    #[serde(skip_serializing_if = "is_default")]
+    pub requested_tier: Option<String>,
+    /// Whether a lower tier than the requested one answered.
+    #[serde(skip_serializing_if = "is_default")]
+    pub degraded: bool,
+    /// Backends that were tried, in order; omitted if the node's own engine answered at once.
+    #[serde(skip_serializing_if = "is_default")]
+    pub attempts: Vec<AttemptSummary>,
+    /// Generated text; omitted for a refusal.
+    #[serde(skip_serializing_if = "is_default")]
+    pub text: Option<String>,
+    /// Generated tool calls, in order.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tool_calls: Vec<SignedToolCall>,
+    /// Text of each generated token, for structured output and forced tool calls, whose tokens cannot be recovered from
+    /// the text. Tokens that end inside a character are joined with the next.
+    #[serde(skip_serializing_if = "is_default")]
+    pub token_texts: Vec<String>,
+    /// Domain-separated BLAKE3 digest of the model's reasoning, in hex.
+    #[serde(skip_serializing_if = "is_default")]
+    pub thoughts_hash: Option<String>,
+    /// Hex SHA-256 of the salt followed by the hex BLAKE3 digest of the log probabilities.
+    #[serde(skip_serializing_if = "is_default")]
+    pub logprobs_hash: Option<String>,
+    /// Hex SHA-256 of the salt followed by the hex BLAKE3 digest of the embeddings or rerank scores.
+    #[serde(skip_serializing_if = "is_default")]
+    pub vectors_hash: Option<String>,
+    /// Number of prompt tokens.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prompt_tokens: Option<usize>,
+    /// Number of generated tokens.
+    #[serde(skip_serializing_if = "is_default")]
+    pub completion_tokens: Option<usize>,
+    /// Whether the token counts are estimates.
+    #[serde(skip_serializing_if = "is_default")]
+    pub tokens_estimated: bool,
+    /// Reason why generation ended: `stop`, `length`, `tool_calls` or `timeout`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub finish_reason: Option<String>,
+    /// Stretches of an answer that was continued after an interruption, in order.
+    #[serde(skip_serializing_if = "is_default")]
+    pub parts: Vec<AnswerPart>,
+    /// Requests that were sent outside the owner's network.
+    #[serde(skip_serializing_if = "is_default")]
+    pub egress: Vec<EgressRecord>,
+    /// Position of the answer in a conversation that the client named.
+    #[serde(skip_serializing_if = "is_default")]
+    pub conversation: Option<ConversationLink>,
+    /// Fields of other versions, such as the unsalted `system_hash` and `history_hash` of earlier ones.
+    #[serde(flatten)]
+    #[schema(ignore)]
+    pub other: Map<String, Value>,
+}
+
+impl AnswerPayload {
+    /// Parses the payload of an answer or a refusal, of any version.
+    ///
+    /// # Errors
+    /// A description of the problem, if it is another kind of payload or a field has the wrong type.
+    pub fn from_value(payload: &Value) -> Result<Self, String> {
+        if payload["type"] != INFERENCE && payload["type"] != REFUSAL {
+            return Err("not the envelope of an answer".to_owned());
+        }
+        // The canonical form turns the `4.0` of some JSON libraries back into an integer.
+        let canonical = to_canonical_bytes(payload).map_err(|error| error.to_string())?;
+        serde_json::from_slice(&canonical)
+            .map_err(|error| format!("invalid answer payload: {error}"))
+    }
+
+    /// Whether `prompt_hash` is salted, as it is unless an earlier version made the request.
+    pub fn is_salted(&self) -> bool {
+        self.prompt_hash.starts_with("sha256:")
+    }
+}
+
+/// Parameters of an answer. A node's own engines use no sampler but these; a model server fills in omitted ones from
+/// its own configuration.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct GenerationSettings {
+    /// Maximum number of tokens to generate.
+    pub max_tokens: usize,
+    /// Temperature, 0 (greedy) to 2.
+    #[serde(skip_serializing_if = "is_default")]
+    pub temperature: Option<f64>,
+    /// Number of likeliest tokens to sample from; 0 means all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub top_k: Option<u32>,
+    /// Probability mass for nucleus sampling, 0 to 1.
+    #[serde(skip_serializing_if = "is_default")]
+    pub top_p: Option<f64>,
+    /// Minimum probability of a token relative to the likeliest, 0 to 1.
+    #[serde(skip_serializing_if = "is_default")]
+    pub min_p: Option<f64>,
+    /// Random seed, given by the client or chosen by the node that it asked.
+    #[serde(skip_serializing_if = "is_default")]
+    pub seed: Option<u64>,
+    /// Multiplicative penalty on the last 64 tokens; 1 if omitted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub repeat_penalty: Option<f64>,
+    /// Penalty for each occurrence among the last 64 tokens; 0 if omitted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub frequency_penalty: Option<f64>,
+    /// Penalty for any occurrence among the last 64 tokens; 0 if omitted.
+    #[serde(skip_serializing_if = "is_default")]
+    pub presence_penalty: Option<f64>,
+    /// Bias added to the logits, keyed by token id.
+    #[serde(skip_serializing_if = "is_default")]
+    pub logit_bias: BTreeMap<String, f64>,
+    /// Stop sequences.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stop: Vec<String>,
+    /// Model name in the client's request, if it is not the payload's `model`, as with an alias.
+    #[serde(skip_serializing_if = "is_default")]
+    pub model: Option<String>,
+    /// Number of likeliest tokens whose log probabilities were requested.
+    #[serde(skip_serializing_if = "is_default")]
+    pub top_logprobs: Option<u32>,
+    /// Whether the prompt's log probabilities were requested.
+    #[serde(skip_serializing_if = "is_default")]
+    pub prompt_logprobs: bool,
+    /// Reasoning effort, from `none` to `max`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reasoning_effort: Option<String>,
+}
+
+/// A tool call in an answer or a question.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({ "id": "call_1", "name": "add", "arguments": "{}" })))]
+pub struct SignedToolCall {
+    /// Arguments as the model generated them; should be a JSON object.
+    pub arguments: String,
+    /// Id by which the tool result refers to this call.
+    pub id: String,
+    /// Tool name.
+    pub name: String,
+}
+
+/// One attempt to serve the request on a backend.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = Attempt, examples(json!({ "tier": "Edge", "backend": "edge", "outcome": "ok", "ms": 41.5 })))]
+pub struct AttemptSummary {
+    /// Tier of the backend.
+    #[schema(pattern = "^(Edge|Local|Pool)$")]
+    pub tier: String,
+    /// Backend name.
+    pub backend: String,
+    /// Outcome of the attempt, such as `ok`, `busy` or `timeout`.
+    pub outcome: String,
+    /// Duration of the attempt, in milliseconds.
+    #[schema(minimum = 0)]
+    pub ms: f64,
+}
+
+/// A stretch of an answer that one engine generated without interruption.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct AnswerPart {
+    /// Tier of the backend.
+    pub tier: String,
+    /// Backend name.
+    pub backend: String,
+    /// Node id of the backend, if it is a federation member.
+    pub node_id: Option<String>,
+    /// Name of the model at that backend.
+    pub model: String,
+    /// Digest of the model, if the backend knows one.
+    pub model_digest: Option<String>,
+    /// Name and build of the engine, if known.
+    pub engine: Option<String>,
+    /// Length of the part's text, in UTF-8 bytes. The parts' texts concatenate to the answer.
+    pub text_bytes: usize,
+    /// Length of the part's reasoning, in UTF-8 bytes.
+    pub thoughts_bytes: usize,
+}
+
+/// Record of one request that was sent to an external backend.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct EgressRecord {
+    /// Backend name.
+    pub backend: String,
+    /// Host of the external server, or the federation member's account name in the usage ledger.
+    pub destination: String,
+    /// Treatment of secrets: `redact`, `refuse` or `allow`.
+    pub mode: String,
+    /// Number of distinct redacted values, by kind.
+    pub redacted: BTreeMap<String, usize>,
+    /// Hex SHA-256 of the salt followed by the hex SHA-256 of the request body; null if the backend did not answer.
+    pub sha256: Option<String>,
+    /// Number of tool calls in which placeholders were not replaced by the original secrets.
+    pub unrestored_calls: usize,
+}
+
+/// Position of an answer in its conversation. Each turn signs the one before it, so a missing turn leaves a gap.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ConversationLink {
+    /// Hash of the account and of the session id that the client sent: 32 hex digits.
+    pub id: String,
+    /// Number of this turn, from 1.
+    pub turn: u64,
+    /// `content_hash` of the previous turn's envelope; omitted in the first turn.
+    #[serde(skip_serializing_if = "is_default")]
+    pub previous: Option<String>,
+}
+
+impl ConversationLink {
+    /// Returns the link of the turn that follows `latest`, a turn number with its envelope, in the conversation `id`.
+    pub fn after(id: &str, latest: Option<&(u64, EnvelopeSummary)>) -> Self {
+        Self {
+            id: id.to_owned(),
+            turn: latest.map_or(1, |(turn, _)| turn + 1),
+            previous: latest.map(|(_, head)| crate::bytes::to_hex(&head.content_hash)),
+        }
+    }
+}

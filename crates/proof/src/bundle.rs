@@ -1,0 +1,85 @@
+//! Bundle: one file with a question, its answer and everything that is needed to verify both offline.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+use crate::answer::{AnswerPayload, ConversationLink};
+use crate::envelope::VerifiedEnvelope;
+use crate::identity::PublicKey;
+use crate::question::{Question, Salt};
+use crate::rotation::KeyRotation;
+
+/// Maximum size of a bundle, or of a conversation's bundles, in bytes: twice the largest request.
+pub const BUNDLE_BYTES_MAX: usize = 64 << 20;
+
+/// An answer with its proofs. [`verify`](crate::envelope::verify()) checks that all parts belong to the envelope.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[schema(description = "An answer with its question and its proofs, for offline verification.")]
+pub struct Bundle {
+    /// Input of the model; omitted if it is left out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub question: Option<Question>,
+    /// Salt of the question's hash; omitted with the question.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub salt: Option<Salt>,
+    /// The model's reasoning, of which the envelope has only the hash.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub reasoning: String,
+    /// Text of the answer; omitted if the envelope is not that of an answer.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// The signed envelope.
+    #[schema(value_type = Object)]
+    pub envelope: Value,
+    /// Proof that the envelope is in the node's transparency log (C2SP tlog-proof), with any cosignatures.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub log_proof: Option<String>,
+    /// Records of the key rotations since the envelope was signed, oldest first. The last key signs the log.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<Object>)]
+    pub key_rotations: Vec<Value>,
+}
+
+impl Bundle {
+    /// Returns the envelope's public key, followed by each successor that `key_rotations` prove.
+    pub fn signing_keys(&self) -> Vec<PublicKey> {
+        let signer =
+            self.envelope["public_key"].as_str().and_then(|it| PublicKey::from_hex(it).ok());
+        let mut records = self.key_rotations.iter();
+        std::iter::successors(signer, |key| {
+            let rotation = KeyRotation::from_json(records.next()?).ok()?;
+            (rotation.old_key() == key).then(|| *rotation.new_key())
+        })
+        .collect()
+    }
+}
+
+/// Checks that `turns` are one node's consecutive turns of one conversation, from the first. Turns after the last cannot
+/// be missed, since nothing refers to them.
+///
+/// # Errors
+/// A description of the first gap.
+pub fn verify_conversation(turns: &[(VerifiedEnvelope, Bundle)]) -> Result<(), String> {
+    let mut expected: Option<ConversationLink> = None;
+    let keys = turns.first().map(|(_, bundle)| bundle.signing_keys()).unwrap_or_default();
+    for (number, (envelope, _)) in (1..).zip(turns) {
+        let payload = envelope.payload.as_ref().and_then(|it| AnswerPayload::from_value(it).ok());
+        let link = payload.and_then(|it| it.conversation);
+        let link = link.ok_or_else(|| format!("{} is no turn of a conversation", envelope.id))?;
+        let expected_here = expected.unwrap_or_else(|| ConversationLink::after(&link.id, None));
+        if link.id != expected_here.id || !keys.contains(&envelope.public_key) {
+            return Err(format!("{} belongs to another conversation or signing key", envelope.id));
+        }
+        if link.turn != number {
+            return Err(format!("turn {number} is missing: turn {} is in its place", link.turn));
+        }
+        if link != expected_here {
+            return Err(format!("turn {number} does not follow the turn before it in this file"));
+        }
+        let previous = Some(envelope.content_hash.to_hex());
+        expected = Some(ConversationLink { turn: number + 1, previous, ..link });
+    }
+    expected.map(drop).ok_or_else(|| "the conversation has no turns".to_owned())
+}

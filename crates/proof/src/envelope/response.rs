@@ -1,0 +1,400 @@
+//! Checks that the unsigned parts of an API response or a bundle say what its envelope signs, so that a reader who
+//! looks only at them is not misled. Timings, log probabilities and token details are not compared.
+
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+
+use super::EnvelopeId;
+use super::verify::FIELDS;
+use crate::bundle::Bundle;
+use crate::digest::domain_separated_digest;
+use crate::json::to_canonical_bytes;
+use crate::question::{Question, Salt};
+
+/// Maximum difference between a response's creation time and its envelope's, in seconds. A stream is dated by its
+/// start, and its envelope by its end.
+const CREATED_SKEW_S_MAX: f64 = 86_400.0;
+
+/// Signed fields that are omitted when null, false or empty. A response must not claim another value for them.
+const OPTIONAL_FIELDS: [&str; 8] = [
+    "text",
+    "model",
+    "served_model",
+    "model_digest",
+    "tool_calls",
+    "requested_tier",
+    "degraded",
+    "tokens_estimated",
+];
+
+/// Fields in which the APIs return an answer. A response has one at most, so that no reader finds a text that was not
+/// compared.
+const ANSWER_FIELDS: [&str; 5] = ["choices", "output", "content", "message", "response"];
+
+/// Maximum number of key rotations in a bundle.
+const KEY_ROTATIONS_MAX: usize = 1024;
+
+const MIXED_FORMATS: &str =
+    "the file mixes the fields of several response formats, so parts of it are not signed";
+
+/// Unsigned statements around one envelope.
+#[derive(Debug, Default)]
+pub(super) struct ResponseClaims {
+    /// Values under the names that they have in the envelope or its payload.
+    fields: Map<String, Value>,
+    /// Tool calls, as [`normalize_tool_call`] returns them; `None` if the response does not show them.
+    calls: Option<Vec<Value>>,
+    reasoning: String,
+    /// Finish reason in the words of the response's API.
+    finish_reason: Value,
+    /// Envelope id that follows from the response's id.
+    id: Option<Value>,
+    /// Creation time in Unix seconds.
+    created_s: Option<f64>,
+    /// Whether the text may start with the prompt, as that of a text completion with `echo` does.
+    may_echo: bool,
+    question: Option<Value>,
+    salt: Option<Salt>,
+    log_proof: Option<String>,
+    key_rotations: Vec<Value>,
+}
+
+/// An envelope with the statements around it.
+#[derive(Debug)]
+pub(super) struct WrappedEnvelope {
+    pub(super) envelope: Map<String, Value>,
+    /// `None` for a bare envelope.
+    pub(super) claims: Option<ResponseClaims>,
+}
+
+/// Splits a document into its envelopes: one, or one per choice of an OpenAI completion.
+pub(super) fn split_document(
+    mut fields: Map<String, Value>,
+) -> Result<Vec<WrappedEnvelope>, String> {
+    match fields.remove("envelope") {
+        Some(Value::Object(envelope)) => {
+            let mut take = |name: &str| fields.remove(name).filter(|it| !it.is_null());
+            let claims = ResponseClaims {
+                question: take("question"),
+                salt: take_optional(take("salt"), "salt")?,
+                reasoning: take_optional(take("reasoning"), "reasoning")?.unwrap_or_default(),
+                log_proof: take_optional(take("log_proof"), "log_proof")?,
+                key_rotations: take_optional(take("key_rotations"), "key_rotations")?
+                    .unwrap_or_default(),
+                fields,
+                ..ResponseClaims::default()
+            };
+            if claims.key_rotations.len() > KEY_ROTATIONS_MAX {
+                return Err(format!("key_rotations has more than {KEY_ROTATIONS_MAX} records"));
+            }
+            Ok(vec![WrappedEnvelope { envelope, claims: Some(claims) }])
+        }
+        Some(_) => Err("envelope is not a JSON object".to_owned()),
+        None if fields.get("bizra").is_some_and(Value::is_object) => split_response(&fields.into()),
+        None => Ok(vec![WrappedEnvelope { envelope: fields, claims: None }]),
+    }
+}
+
+fn take_optional<T: for<'de> Deserialize<'de>>(
+    value: Option<Value>,
+    name: &str,
+) -> Result<Option<T>, String> {
+    value.map(|it| T::deserialize(it).map_err(|_| format!("{name} is malformed"))).transpose()
+}
+
+fn split_response(response: &Value) -> Result<Vec<WrappedEnvelope>, String> {
+    let choices = response["choices"].as_array().map_or(&[][..], Vec::as_slice);
+    let count = |object: &Value, names: &[&str]| {
+        names.iter().filter(|name| !object[**name].is_null()).count()
+    };
+    if count(response, &ANSWER_FIELDS) > 1
+        || count(response, &["question", "tool_calls"]) > 0
+        || ["text", "reasoning"].iter().any(|name| response[name].is_string())
+        || choices.iter().any(|it| count(it, &["message", "text", "delta"]) > 1)
+    {
+        return Err(MIXED_FORMATS.to_owned());
+    }
+    let proofs =
+        [&response["bizra"]].into_iter().chain(choices.iter().skip(1).map(|it| &it["bizra"]));
+    let mut all = Vec::new();
+    for (index, proof) in proofs.enumerate() {
+        let envelope =
+            proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
+        let mut claims = match response["choices"].is_null() {
+            false => choice_claims(choices.get(index).unwrap_or(&Value::Null)),
+            true => message_claims(response),
+        };
+        let mut claim = |name: &str, value: &Value| {
+            claims.fields.extend((!value.is_null()).then(|| (name.to_owned(), value.clone())));
+        };
+        for name in [
+            "request_id",
+            "tier",
+            "requested_tier",
+            "degraded",
+            "attempts",
+            "tokens_estimated",
+            "served_model",
+        ] {
+            claim(name, &proof[name]);
+        }
+        claim("id", &proof["envelope_id"]);
+        claim("output_text", &response["output_text"]);
+        // The other choices may come from other backends.
+        if index == 0 {
+            claim("model", &response["model"]);
+            claim("model_digest", &response["system_fingerprint"]);
+            let (prompt_tokens, completion_tokens) = token_counts(response, choices);
+            claim("prompt_tokens", &json!(prompt_tokens));
+            claim("completion_tokens", &json!(completion_tokens));
+        }
+        claims.id = response["id"].as_str().map(|id| {
+            let id =
+                EnvelopeId::from_response_id(id).map(|it| it.for_completion_choice(index as u64));
+            json!(id.map(|it| it.to_string()))
+        });
+        let created = response.get("created").unwrap_or(&response["created_at"]);
+        claims.created_s = created.as_f64().or_else(|| unix_seconds(created));
+        claims.salt = take_optional(proof.get("salt").cloned(), "bizra.salt")?;
+        all.push(WrappedEnvelope { envelope: envelope.clone(), claims: Some(claims) });
+    }
+    Ok(all)
+}
+
+fn unix_seconds(time: &Value) -> Option<f64> {
+    Some(time.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second() as f64)
+}
+
+/// Returns the prompt and completion tokens that a response claims for its first choice.
+fn token_counts(response: &Value, choices: &[Value]) -> (Option<f64>, Option<f64>) {
+    let count = |pointers: [&str; 4]| pointers.iter().find_map(|it| response.pointer(it)?.as_f64());
+    let prompt = count([
+        "/usage/prompt_tokens",
+        "/usage/input_tokens",
+        "/prompt_eval_count",
+        "/tokens_evaluated",
+    ]);
+    let completion = count([
+        "/usage/completion_tokens",
+        "/usage/output_tokens",
+        "/eval_count",
+        "/tokens_predicted",
+    ]);
+    // Anthropic's API counts cached tokens separately, and OpenAI's sums over the choices.
+    let cached = response["usage"]["cache_read_input_tokens"].as_f64().unwrap_or_default();
+    let others =
+        choices.iter().skip(1).map(|it| &it["bizra"]["envelope"]["payload"]["completion_tokens"]);
+    let others: f64 = others.filter_map(Value::as_f64).sum();
+    (prompt.map(|it| it + cached), completion.map(|it| it - others))
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn join_field<'v>(parts: impl Iterator<Item = &'v Value>, name: &str) -> String {
+    parts.filter_map(|it| it[name].as_str()).collect()
+}
+
+fn function_calls(calls: &Value) -> Vec<Value> {
+    let functions = items(calls).map(|call| &call["function"]);
+    functions.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"])).collect()
+}
+
+/// Reads one choice of an OpenAI completion. The last chunk of a stream has the envelope, but no text.
+fn choice_claims(choice: &Value) -> ResponseClaims {
+    let claims = ResponseClaims {
+        finish_reason: choice["finish_reason"].clone(),
+        ..ResponseClaims::default()
+    };
+    if choice["delta"]
+        .as_object()
+        .is_some_and(|delta| delta.values().all(|it| it.is_null() || it == ""))
+    {
+        return claims;
+    }
+    let message = choice.get("message").unwrap_or(&choice["delta"]);
+    let calls = function_calls(&message["tool_calls"]);
+    let text = match choice.get("text").filter(|it| !it.is_null()).unwrap_or(&message["content"]) {
+        // A node never sends a refusal as a message.
+        _ if !message["refusal"].is_null() => Value::Null,
+        Value::Null if !calls.is_empty() => "".into(),
+        text => text.clone(),
+    };
+    ResponseClaims {
+        fields: Map::from_iter([("text".to_owned(), text)]),
+        calls: Some(calls),
+        reasoning: join_field([message].into_iter(), "reasoning_content"),
+        may_echo: choice.get("text").is_some(),
+        ..claims
+    }
+}
+
+/// Reads a response of the Responses, Anthropic, infill or Ollama API.
+fn message_claims(response: &Value) -> ResponseClaims {
+    let of_type = |list: &'static str, kind: &'static str| {
+        items(&response[list]).filter(move |it| it["type"] == kind)
+    };
+    let (text, calls, reasoning, finish_reason) = if !response["output"].is_null() {
+        let texts =
+            |kind| join_field(of_type("output", kind).flat_map(|it| items(&it["content"])), "text");
+        let calls = items(&response["output"]).filter_map(|item| {
+            let name = match (item["namespace"].as_str(), item["name"].as_str()) {
+                (Some(namespace), Some(name)) => format!("{namespace}__{name}").into(),
+                _ => item["name"].clone(),
+            };
+            match item["type"].as_str()? {
+                "function_call" => Some(normalize_tool_call(name, &item["arguments"])),
+                "custom_tool_call" => {
+                    Some(normalize_tool_call(name, &json!({ "input": item["input"] })))
+                }
+                _ => None,
+            }
+        });
+        (
+            Some(texts("message").into()),
+            Some(calls.collect()),
+            texts("reasoning"),
+            &response["status"],
+        )
+    } else if response["content"].is_array() {
+        let calls = of_type("content", "tool_use")
+            .map(|it| normalize_tool_call(it["name"].clone(), &it["input"]));
+        let text = join_field(of_type("content", "text"), "text");
+        let reasoning = join_field(of_type("content", "thinking"), "thinking");
+        (Some(text.into()), Some(calls.collect()), reasoning, &response["stop_reason"])
+    } else {
+        let message = &response["message"];
+        let text = [&response["response"], &response["content"], &message["content"]]
+            .into_iter()
+            .find(|it| !it.is_null());
+        let calls =
+            (text.is_some() || !message.is_null()).then(|| function_calls(&message["tool_calls"]));
+        let reasoning = join_field([response, message].into_iter(), "thinking");
+        // The last line of a stream looks like a complete response without text.
+        let text = text.filter(|text| **text != "").cloned();
+        (text, calls, reasoning, response.get("done_reason").unwrap_or(&response["stop_type"]))
+    };
+    let fields = text.map(|text| ("text".to_owned(), text)).into_iter().collect();
+    ResponseClaims {
+        fields,
+        calls,
+        reasoning,
+        finish_reason: finish_reason.clone(),
+        ..ResponseClaims::default()
+    }
+}
+
+/// Normalizes a tool call across APIs: omits the id and parses string-encoded arguments.
+fn normalize_tool_call(name: Value, arguments: &Value) -> Value {
+    let parsed = arguments.as_str().and_then(|text| serde_json::from_str::<Value>(text).ok());
+    let arguments = match parsed.as_ref().unwrap_or(arguments) {
+        // Some APIs send an empty string for a tool call without arguments.
+        Value::String(text) if text.trim().is_empty() => json!({}),
+        arguments => arguments.clone(),
+    };
+    json!({ "name": name, "arguments": arguments })
+}
+
+/// Returns the words by which the APIs report a signed finish reason.
+fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
+    match signed {
+        "stop" => &["stop", "end_turn", "stop_sequence", "completed", "eos", "word"],
+        "tool_calls" => &["tool_calls", "tool_use", "completed", "stop"],
+        _ => &["length", "max_tokens", "incomplete", "limit"],
+    }
+}
+
+/// Compares canonically, since 1.0 equals 1.
+fn is_same(one: &Value, other: &Value) -> bool {
+    to_canonical_bytes(one) == to_canonical_bytes(other)
+}
+
+impl ResponseClaims {
+    /// Checks everything but the question against the verified `envelope`.
+    pub(super) fn check_answer(&self, envelope: &Value) -> Result<(), String> {
+        let payload = &envelope["payload"];
+        let differs = |what: &str| {
+            Err(format!("{what:?} in the response differs from the signed value in the envelope"))
+        };
+        // Otherwise any text could be attached to a genuine envelope by removing its payload.
+        if envelope.get("payload").is_none()
+            && self.fields.keys().any(|name| !FIELDS.contains(&name.as_str()))
+        {
+            return Err("cannot verify this response: its envelope omits the signed payload; to check only the signature, verify the envelope field by itself".to_owned());
+        }
+        for (name, value) in &self.fields {
+            let name = if name == "output_text" { "text" } else { name };
+            let is_signed = match envelope.get(name).or_else(|| payload.get(name)) {
+                Some(signed) => {
+                    is_same(signed, value) || name == "text" && self.is_echo(value, payload)
+                }
+                None => {
+                    !(OPTIONAL_FIELDS.contains(&name)
+                        || ANSWER_FIELDS.contains(&name)
+                        || ["bizra", "prompt", "answer"].contains(&name))
+                        || [Value::Null, json!(false), json!([])].contains(value)
+                }
+            };
+            if !is_signed {
+                return differs(&name.chars().take(32).collect::<String>());
+            }
+        }
+        let signed_calls = items(&payload["tool_calls"])
+            .map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"]));
+        if self.calls.as_ref().is_some_and(|calls| !is_same(&json!(calls), &signed_calls.collect()))
+        {
+            return Err("the response's tool calls differ from the signed ones".to_owned());
+        }
+        let reasoning_hash = || domain_separated_digest(self.reasoning.as_bytes()).to_hex();
+        if !self.reasoning.is_empty() && payload["thoughts_hash"] != reasoning_hash() {
+            return differs("reasoning");
+        }
+        if let (Some(claimed), Some(signed)) =
+            (self.finish_reason.as_str(), payload["finish_reason"].as_str())
+            && !finish_reason_synonyms(signed).contains(&claimed)
+        {
+            return differs("finish_reason");
+        }
+        if self.id.as_ref().is_some_and(|id| *id != envelope["id"]) {
+            return differs("id");
+        }
+        match self.created_s.zip(unix_seconds(&envelope["timestamp"])) {
+            Some((claimed, signed)) if (claimed - signed).abs() > CREATED_SKEW_S_MAX => {
+                differs("created")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether `text` is the signed prompt followed by the signed text.
+    fn is_echo(&self, text: &Value, payload: &Value) -> bool {
+        let prompt = text
+            .as_str()
+            .zip(payload["text"].as_str())
+            .and_then(|(all, signed)| all.strip_suffix(signed));
+        let Some((prompt, salt)) = prompt.zip(self.salt).filter(|_| self.may_echo) else {
+            return false;
+        };
+        payload["prompt_hash"] == Question::from_prompt(None, prompt.to_owned()).salted_hash(salt)
+    }
+
+    /// Checks the question, if there is one, against the verified `envelope`, and returns it.
+    pub(super) fn check_question(&self, envelope: &Value) -> Result<Option<Question>, String> {
+        let Some(question) = &self.question else { return Ok(None) };
+        let question = Question::deserialize(question)
+            .map_err(|error| format!("invalid question: {error:.200}"))?;
+        let salt = self.salt.ok_or("the question comes without its salt")?;
+        if envelope["payload"]["prompt_hash"] != question.salted_hash(salt) {
+            return Err("this is not the question that was answered".to_owned());
+        }
+        Ok(Some(question))
+    }
+
+    /// Collects the checked parts with their `envelope`.
+    pub(super) fn into_bundle(self, envelope: Value, question: Option<Question>) -> Bundle {
+        let Self { salt, reasoning, log_proof, key_rotations, .. } = self;
+        let text = envelope["payload"]["text"].as_str().map(str::to_owned);
+        Bundle { question, salt, reasoning, text, envelope, log_proof, key_rotations }
+    }
+}

@@ -1,0 +1,190 @@
+//! Endpoints that export answers as bundles, which hold everything that is needed to verify them offline.
+
+use axum::Json;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use bizra_os::clock;
+use bizra_proof::answer::AnswerPayload;
+use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
+use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_document};
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
+use crate::http::body::JsonBody;
+use crate::http::envelope::{envelope_removed_error, find_log_entry};
+use crate::http::error::{ApiError, invalid_field};
+use crate::http::openapi::forms::{AnyJson, EnvelopeIdText};
+use crate::http::question::candidate_questions;
+use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::messages::addr::Deadline;
+
+/// Maximum number of turns in an exported conversation.
+const TURNS_MAX: usize = 8192;
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    let routes = [routes!(export_bundle), routes!(export_conversation)];
+    vec![
+        route_group(AccessClass::Act, RateLimitClass::Act, RouteTimeoutKind::Generate, routes)
+            .allow_api_keys(),
+    ]
+}
+
+/// Parts of a bundle that the node does not store.
+#[derive(Debug, Deserialize, ToSchema)]
+#[schema(examples(json!({ "request": { "prompt": "The function returns" } })))]
+pub(super) struct BundleRequest {
+    /// Body of the request that was answered, of any API. Without it, the bundle has no question.
+    #[serde(default)]
+    #[schema(value_type = Option<AnyJson>)]
+    request: Value,
+    /// The node's response, or just its `bizra` field. It supplies the reasoning, added preferences, and the envelope if
+    /// the node no longer stores it.
+    #[serde(default)]
+    #[schema(value_type = Option<AnyJson>)]
+    response: Value,
+}
+
+/// Exports an answer as a bundle.
+///
+/// A bundle has the question, the answer, its envelope, and the transparency log's proof with any cosignatures. The
+/// node stores no prompts, so the question is read from the request that you send again.
+#[utoipa::path(
+    post,
+    path = "/api/v1/pci/envelope/{id}/bundle",
+    params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer.")),
+    request_body = BundleRequest,
+    responses((status = 200, body = Bundle), (status = 404, description = "Envelope not found on this node.")),
+)]
+pub(super) async fn export_bundle(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    id: Result<Path<String>, PathRejection>,
+    JsonBody(BundleRequest { request, response }): JsonBody<BundleRequest>,
+) -> Result<Json<Bundle>, ApiError> {
+    let logged = find_log_entry(&app, deadline, client, id).await?;
+    let id = logged.head.id;
+    let mut bundle = match &response {
+        Value::Null => stored_bundle(logged).ok_or_else(envelope_removed_error)?,
+        response => verified_bundle(response, &logged).await?,
+    };
+    let salt = bundle.salt.take();
+    if !request.is_null() {
+        let payload = AnswerPayload::from_value(&bundle.envelope["payload"]).ok();
+        let (salt, payload) = salt.zip(payload.filter(AnswerPayload::is_salted)).ok_or_else(|| {
+            invalid_field("request", "a question needs the salt of its hash, which is missing: the answer was erased, or is from an earlier version")
+        })?;
+        let questions = candidate_questions(&request, &response, app.pdf_reader(), client).await;
+        let questions = questions.map_err(|error| error.with_details("$.request"))?;
+        let question = questions.into_iter().find(|it| it.salted_hash(salt) == payload.prompt_hash);
+        let question = question.ok_or_else(|| {
+            invalid_field("request", "this is not the request that the envelope answers")
+        })?;
+        (bundle.question, bundle.salt) = (Some(question), Some(salt));
+    }
+    Ok(Json(with_log_proof(&app, deadline, id, bundle).await?))
+}
+
+/// Exports every turn of a conversation.
+///
+/// Returns the bundles, without questions, of the conversation that an answer belongs to, oldest first. Clients name
+/// their conversation in a header such as `x-session-id`. Erased turns are missing, which verification reports.
+#[utoipa::path(
+    get,
+    path = "/api/v1/pci/envelope/{id}/conversation",
+    params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer of any turn.")),
+    responses((status = 200, body = Vec<Bundle>), (status = 404, description = "Envelope not found, or not part of a conversation.")),
+)]
+pub(super) async fn export_conversation(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    id: Result<Path<String>, PathRejection>,
+) -> Result<Json<Vec<Bundle>>, ApiError> {
+    let envelope = find_log_entry(&app, deadline, client, id)
+        .await?
+        .envelope
+        .ok_or_else(envelope_removed_error)?;
+    let link = AnswerPayload::from_value(&envelope.to_value()["payload"])
+        .ok()
+        .and_then(|it| it.conversation);
+    let link = link.ok_or_else(|| {
+        let error = "this answer is not part of a conversation: its request had no header such as x-session-id";
+        ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
+    })?;
+    let ids = app.handles.envelope.turns(deadline, link.id, TURNS_MAX + 1).await??;
+    let (mut bundles, mut bytes) = (Vec::new(), 0);
+    for id in ids.iter().rev() {
+        let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
+        bytes += logged.envelope.as_ref().map_or(0, |it| it.json.as_str().len());
+        // Texts appear twice, and a saved file is indented.
+        if ids.len() > TURNS_MAX || bytes > BUNDLE_BYTES_MAX / 4 {
+            return Err(ApiError::bad_request(
+                "OUT_OF_RANGE",
+                "the conversation is too long for one file; export its answers one by one",
+            ));
+        }
+        if let Some(bundle) = stored_bundle(logged) {
+            bundles
+                .push(with_log_proof(&app, deadline, *id, Bundle { salt: None, ..bundle }).await?);
+        }
+    }
+    Ok(Json(bundles))
+}
+
+fn stored_bundle(logged: LoggedEnvelope) -> Option<Bundle> {
+    let envelope = logged.envelope?.to_value();
+    let text = envelope["payload"]["text"].as_str().map(str::to_owned);
+    Some(Bundle { salt: logged.salt, text, envelope, ..Bundle::default() })
+}
+
+/// Reads the bundle from a client's copy of the response to the `logged` answer.
+async fn verified_bundle(response: &Value, logged: &LoggedEnvelope) -> Result<Bundle, ApiError> {
+    let bytes = response.to_string();
+    let options = VerifyOptions {
+        requires_fresh: false,
+        bytes_max: BUNDLE_BYTES_MAX,
+        ..VerifyOptions::default()
+    };
+    let verifying = tokio::task::spawn_blocking(move || {
+        verify_document(bytes.as_bytes(), clock::now_ms(), &options)
+    });
+    let (report, verified) =
+        verifying.await.map_err(|error| ApiError::internal(error.to_string()))?;
+    let (envelope, bundle) =
+        verified.ok_or_else(|| invalid_field("response", report.error.unwrap_or_default()))?;
+    if (envelope.id, *envelope.content_hash.as_bytes())
+        != (logged.head.id, logged.head.content_hash)
+    {
+        return Err(invalid_field("response", "this is the response with another envelope"));
+    }
+    Ok(Bundle { question: None, salt: bundle.salt.or(logged.salt), ..bundle })
+}
+
+/// Adds the log proof, with the key rotations that lead to the key that signs it. After a switch to an unrelated key
+/// there are none, and a proof would only make the bundle invalid.
+async fn with_log_proof(
+    app: &AppState,
+    deadline: Deadline,
+    id: EnvelopeId,
+    mut bundle: Bundle,
+) -> Result<Bundle, ApiError> {
+    let proof = app.handles.envelope.prove(deadline, id).await??;
+    let identities = app.handles.identity.list(deadline).await?;
+    let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
+    let mut key = bundle.signing_keys().first().copied();
+    bundle.key_rotations.clear();
+    while let Some(rotation) = rotations()
+        .find(|it| Some(*it.old_key()) == key)
+        .filter(|_| bundle.key_rotations.len() < identities.len())
+    {
+        key = Some(*rotation.new_key());
+        bundle.key_rotations.push(rotation.to_json());
+    }
+    let is_active = identities.iter().any(|it| it.is_active && Some(it.public_key) == key);
+    Ok(Bundle { log_proof: proof.filter(|_| is_active).map(|it| it.to_string()), ..bundle })
+}

@@ -1,0 +1,84 @@
+//! Reads the question from a request body of any API, with the parsers that serve those APIs.
+
+use std::io::{self, Write};
+
+use bizra_domain::inference::request::RequestLimits;
+use bizra_domain::preference::append_preferences;
+use bizra_domain::rate::ClientIdentity;
+use bizra_proof::question::Question;
+use hyper::header::{HeaderMap, HeaderValue};
+
+use serde_json::{Value, json};
+
+use crate::adapters::pdf::PdfReader;
+use crate::http::documents::ExtractedPdfTexts;
+use crate::http::error::ApiError;
+use crate::http::{anthropic, inference, infill, ollama, openai};
+
+/// Returns every question that the node may have made of the request `body`. A body does not say which API it was sent
+/// to, so the envelope's hash has to decide. `response` is the node's response, which has any preferences that it added.
+///
+/// # Errors
+/// The error of the likeliest API, if none accepts the body.
+pub(super) async fn candidate_questions(
+    body: &Value,
+    response: &Value,
+    reader: &PdfReader,
+    client: ClientIdentity,
+) -> Result<Vec<Question>, ApiError> {
+    let documents = ExtractedPdfTexts::extract(body, reader, client).await;
+    // As for Claude Code, which accepts the most.
+    let headers =
+        HeaderMap::from_iter([(anthropic::X_CLAUDE_CODE_SESSION_ID, HeaderValue::from_static(""))]);
+    let parsed = if body.get("messages").is_some() {
+        vec![
+            openai::parse_chat_request(body, &documents).map(|it| it.0),
+            anthropic::parse_request(body.clone(), &headers, &documents).map(|it| it.0),
+            ollama::parse_any_request(body.clone()),
+        ]
+    } else if body.get("input").is_some() {
+        vec![openai::responses::parse_request(body, &documents)]
+    } else if body.get("input_prefix").is_some() {
+        vec![infill::parse_request(body)]
+    } else {
+        vec![
+            inference::parse_request(body),
+            openai::parse_completion_request(body.clone()).map(|it| it.0),
+            ollama::parse_any_request(body.clone()),
+        ]
+    };
+    let preferences = response.get("bizra").unwrap_or(response)["preferences"]["text"].as_str();
+    let limits = RequestLimits { prompt_chars_max: usize::MAX, ..RequestLimits::default() };
+    let (mut questions, mut first_error) = (Vec::new(), None);
+    for parsed in parsed {
+        match parsed.and_then(|it| Ok(it.raw.validate(&limits)?)) {
+            Ok(mut request) => {
+                request.system = append_preferences(request.system.take(), preferences);
+                questions.push(request.to_question());
+                questions.extend((request.omit_images() > 0).then(|| request.to_question()));
+            }
+            Err(error) => _ = first_error.get_or_insert(error),
+        }
+    }
+    questions.dedup();
+    first_error.filter(|_| questions.is_empty()).map_or(Ok(questions), Err)
+}
+
+/// Serves the CLI, which has no parsers of its own. Reads `[request, response]` as JSON from standard input, and writes
+/// `{"Ok": [question, ...]}` or `{"Err": message}`.
+///
+/// # Errors
+/// If the input is not such a pair, or the output cannot be written.
+pub fn print_candidate_questions() -> io::Result<()> {
+    let (body, response) = serde_json::from_reader::<_, (Value, Value)>(io::stdin().lock())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let questions = runtime.block_on(candidate_questions(
+        &body,
+        &response,
+        &PdfReader::default(),
+        ClientIdentity::Anonymous,
+    ));
+    let questions = questions
+        .map_err(|error| error.to_json("")["error"].as_str().unwrap_or_default().to_owned());
+    writeln!(io::stdout(), "{}", json!(questions))
+}

@@ -1,0 +1,77 @@
+//! Tests that the answers which llama.cpp samples from a public model pass `bizra envelope check`.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::continuation::TEMPLATE;
+use super::{config_with_newer_engine, fetched, post};
+use crate::live;
+
+/// Returns the GGUF file `model` with another chat template, padded to the old one's length so that nothing moves.
+fn with_template(mut model: Vec<u8>, template: &str) -> Vec<u8> {
+    let key = b"tokenizer.chat_template";
+    // The key is followed by a type of 4 bytes and a length of 8.
+    let start = model.windows(key.len()).position(|it| it == key).unwrap() + key.len() + 12;
+    let length = u64::from_le_bytes(model[start - 8..start].try_into().unwrap()) as usize;
+    let padded = format!("{template}{{#{}#}}", " ".repeat(length - template.len() - 4));
+    model[start..start + length].copy_from_slice(padded.as_bytes());
+    model
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
+async fn sampled_answers_of_every_kind_are_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let model = fs::read(fetched("BIZRA_TEST_MODEL")).unwrap();
+    fs::write(path("smol.gguf"), &model).unwrap();
+    fs::write(path("thinker.gguf"), with_template(model, TEMPLATE)).unwrap();
+    let mut config = config_with_newer_engine(dir.path());
+    config.inference.edge.model = Some(path("smol.gguf").into());
+    config.inference.edge.models = vec![path("thinker.gguf").into()];
+    let server = config.inference.edge.llama_server.clone().unwrap();
+    fs::write(path("node.toml"), format!("[inference.edge]\nllama_server = {server:?}")).unwrap();
+    let node = bizra_omega::node::start(config).await.unwrap();
+    let url = format!("http://{}/v1/chat/completions", node.address());
+
+    let schema = json!({ "type": "object", "properties": { "story": { "type": "string" } }, "required": ["story"] });
+    let tools =
+        json!([{ "type": "function", "function": { "name": "publish", "parameters": schema } }]);
+    for (model, extra) in [
+        ("smol", json!({})),
+        ("smol", json!({ "temperature": 1.2, "top_k": 20, "repeat_penalty": 1.2 })),
+        (
+            "smol",
+            json!({ "response_format": { "type": "json_schema", "json_schema": { "name": "a", "schema": schema } } }),
+        ),
+        ("smol", json!({ "tools": tools })),
+        ("thinker", json!({})),
+    ] {
+        let mut request = json!({
+            "model": model, "max_tokens": 40, "seed": 7,
+            "messages": [{ "role": "user", "content": "Write a story about a lighthouse." }],
+        });
+        request.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        let response = post(&url, &request).await;
+        let reasoning = &response["choices"][0]["message"]["reasoning_content"];
+        assert_eq!(reasoning.is_string(), model == "thinker", "{response}");
+        fs::write(path("request.json"), request.to_string()).unwrap();
+        fs::write(path("response.json"), response.to_string()).unwrap();
+        let args = [
+            "--json",
+            "envelope",
+            "check",
+            &path("response.json"),
+            "--request",
+            &path("request.json"),
+            "--model",
+            &path(&format!("{model}.gguf")),
+        ];
+        let (code, out, errors) = live::bizra(dir.path(), None, &args).await;
+        assert_eq!(code, 0, "{request}: {out}{errors}{response}");
+        let evidence = serde_json::from_str::<Value>(&out).unwrap()["evidence"].take();
+        assert!(evidence["log_likelihood_ratio"].as_f64() < Some(-3.0), "{request}: {evidence}");
+    }
+    node.shutdown().await;
+}
