@@ -16,7 +16,7 @@ use bizra_domain::restart::{
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::event::EventBus;
-use bizra_omega::messages::supervisor::{Fault, SupervisorMsg};
+use bizra_omega::messages::supervisor::{InjectableFault, SupervisorMsg};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, LivenessSettings, RootSupervisor, SupervisorSettings};
 use tokio::runtime::Runtime;
@@ -199,7 +199,7 @@ async fn supervised<A: Actor>(
     };
     let rules = ChildRestartPolicy { is_critical: false, intensity };
     let (spec, addr) = ChildSpec::for_actor("child", rules, second, places, metrics, make);
-    let root = RootSupervisor::start(RootSupervisor::address(metrics), settings, vec![spec]);
+    let root = RootSupervisor::start(RootSupervisor::create_addr(metrics), settings, vec![spec]);
     (root.await.expect("the child starts"), addr)
 }
 
@@ -225,7 +225,7 @@ async fn torment(
             1 => book.panics_at.store(BEFORE_THE_WRITE, Ordering::Release),
             3 => book.panics_at.store(AFTER_THE_WRITE, Ordering::Release),
             _ => {
-                let (name, fault) = ("child", Fault::Kill);
+                let (name, fault) = ("child", InjectableFault::Kill);
                 // Fails between two incarnations, when the actor is down anyway.
                 let _ = root.inject_fault(wait(), name.to_owned(), fault).await;
             }

@@ -12,15 +12,17 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings, find_in_path};
+use bizra_backends::edge::llama_server::{
+    LlamaServer, LlamaServerSettings, find_llama_server_on_path,
+};
 use bizra_backends::edge::process::generate_text;
-use bizra_backends::models::tuning::file_rewrite_prompt;
-use bizra_config::{Config, Engine, SpeculativeDecoding};
+use bizra_backends::models::tuning::code_edit_benchmark_prompt;
+use bizra_config::{Config, EngineSelection, SpeculativeDecoding};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::rate::ClientIdentity;
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::node::{EmbeddedNode, start, start_embedded};
+use bizra_omega::node::{InProcessNode, start, start_in_process};
 use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use reqwest::Client;
@@ -42,7 +44,7 @@ type Failure = Box<dyn std::error::Error>;
 /// Target of the requests: llama.cpp directly, or a node.
 enum BenchTarget {
     Direct(Box<LlamaServer>),
-    Node(EmbeddedNode),
+    Node(InProcessNode),
 }
 
 impl BenchTarget {
@@ -85,7 +87,7 @@ fn completion(prompt: String, tokens: i64) -> RawInferenceRequest {
 /// Measures an agent workload: rewriting a file with one change, where the node's engine uses speculative decoding,
 /// followed by another turn of the conversation.
 async fn agent(direct: &BenchTarget, node: &BenchTarget) -> Result<(), Failure> {
-    let prompt = file_rewrite_prompt(0..FUNCTIONS);
+    let prompt = code_edit_benchmark_prompt(0..FUNCTIONS);
     let rewrite =
         || RawInferenceRequest { stop: vec!["# ".to_owned()], ..completion(prompt.clone(), 1500) };
     let ((theirs, slow), (ours, fast)) = (direct.ask(rewrite()).await?, node.ask(rewrite()).await?);
@@ -106,13 +108,17 @@ async fn agent(direct: &BenchTarget, node: &BenchTarget) -> Result<(), Failure> 
     Ok(())
 }
 
-async fn node(model: &Path, engine: Engine, data_dir: &Path) -> Result<BenchTarget, Failure> {
+async fn node(
+    model: &Path,
+    engine: EngineSelection,
+    data_dir: &Path,
+) -> Result<BenchTarget, Failure> {
     let mut config = Config::default();
     config.node.data_dir = data_dir.join(format!("{engine:?}"));
     config.inference.edge.engine = engine;
     config.inference.edge.speculation = SpeculativeDecoding::NgramMod;
     config.inference.edge.model = Some(model.to_owned());
-    Ok(BenchTarget::Node(start_embedded(config).await?))
+    Ok(BenchTarget::Node(start_in_process(config).await?))
 }
 
 /// Measures the latency of a one-token answer in milliseconds; `None` if the request was rejected.
@@ -139,7 +145,7 @@ async fn overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), F
     let mut config = Config::default();
     config.node.data_dir = data_dir.join("overhead");
     config.http.port = 0;
-    config.inference.edge.engine = Engine::LlamaServer;
+    config.inference.edge.engine = EngineSelection::LlamaServer;
     config.inference.edge.model = Some(model.to_owned());
     let node = start(config).await?;
     let urls = [format!("http://127.0.0.1:{port}"), format!("http://{}", node.address())];
@@ -194,8 +200,8 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
     };
     let ways = [
         ("llama-server", BenchTarget::Direct(LlamaServer::start(&model, &settings).await?.into())),
-        ("node, llama-server", node(&model, Engine::LlamaServer, dir.path()).await?),
-        ("node, built-in", node(&model, Engine::BuiltIn, dir.path()).await?),
+        ("node, llama-server", node(&model, EngineSelection::LlamaServer, dir.path()).await?),
+        ("node, built-in", node(&model, EngineSelection::BuiltIn, dir.path()).await?),
     ];
     for (_, way) in &ways {
         way.measure(1, ROUNDS).await?;
@@ -221,7 +227,7 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
 
 fn main() -> Result<(), Failure> {
     let model = std::env::args().skip(1).find(|argument| argument.ends_with(".gguf"));
-    let (Some(model), Some(program)) = (model, find_in_path()) else {
+    let (Some(model), Some(program)) = (model, find_llama_server_on_path()) else {
         let usage = "cargo bench --bench engines -- MODEL.gguf, with llama-server in the PATH";
         writeln!(std::io::stdout(), "nothing is measured; to measure: {usage}")?;
         return Ok(());

@@ -11,7 +11,7 @@ use bizra_domain::restart::{
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::messages::addr::{ActorMessage, Addr, Deadline, Reply};
 use bizra_omega::messages::event::EventBus;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, LivenessSettings, RootSupervisor, SupervisorSettings};
 use criterion::{BenchmarkGroup, Criterion, Throughput, criterion_group};
@@ -194,7 +194,7 @@ async fn supervised(work: Work) -> (RootSupervisor, Addr<WorkMsg>) {
         make,
     );
     let root =
-        RootSupervisor::start(RootSupervisor::address(&settings.metrics), settings, vec![spec]);
+        RootSupervisor::start(RootSupervisor::create_addr(&settings.metrics), settings, vec![spec]);
     (root.await.expect("a worker starts"), addr)
 }
 
@@ -357,7 +357,12 @@ fn restarts(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime starts");
     let (root, addr) = runtime.block_on(supervised(Work::Idle));
     let mut group = criterion.benchmark_group("restart to first answer");
-    for fault in [Fault::Panic, Fault::Error, Fault::Kill, Fault::Stop] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Kill,
+        InjectableFault::Stop,
+    ] {
         group.bench_function(fault.as_str(), |b| {
             b.to_async(&runtime).iter(|| async {
                 while !matches!(

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bizra_config::Config;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{ActorLifecycleChange, Event, EventOrLag, Topic, TopicEvent};
-use bizra_omega::messages::supervisor::{ActorInfo, Fault};
+use bizra_omega::messages::supervisor::{ActorInfo, InjectableFault};
 use bizra_omega::node::{self, Node};
 use bizra_proof::envelope::EnvelopeId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -23,7 +23,8 @@ const ROUNDS: usize = 100;
 /// Interval between two faults of a child, longer than `bizra_domain::restart::QUICK`.
 const REST: Duration = Duration::from_millis(115);
 
-const FAULTS: [Fault; 4] = [Fault::Panic, Fault::Kill, Fault::Error, Fault::Stop];
+const FAULTS: [InjectableFault; 4] =
+    [InjectableFault::Panic, InjectableFault::Kill, InjectableFault::Error, InjectableFault::Stop];
 
 /// Measurements of one child.
 struct Child {
@@ -70,7 +71,7 @@ impl Child {
     }
 
     /// Injects a fault and records the recovery times.
-    async fn fail(&mut self, node: &Node, fault: Fault) {
+    async fn fail(&mut self, node: &Node, fault: InjectableFault) {
         let mut events = node.handles().events.subscribe(Topic::Actors);
         let name = self.name;
         if !matches!(

@@ -14,7 +14,8 @@ use bizra_domain::embedding::EmbedderId;
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
-    BATCH_MAX, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternSource, PatternTags,
+    BATCH_MAX, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternSubmitterName,
+    PatternTags,
 };
 use bizra_domain::restart::{
     Backoff, ChildRestartPolicy, RestartIntensity, SupervisorRestartPolicy,
@@ -69,7 +70,7 @@ fn position(random: &mut Random) -> PatternEmbedding {
 
 fn lesson(random: &mut Random, number: usize) -> PatternDraft {
     let content = format!("pattern {number}: what is to be done in such a case");
-    let source = PatternSource::new("bench").expect("a name");
+    let source = PatternSubmitterName::new("bench").expect("a name");
     let position = Some(position(random));
     PatternDraft::new(&content, PatternTags::default(), source, position).expect("a short content")
 }
@@ -123,7 +124,7 @@ async fn memory(store: &Arc<Store>) -> Memory {
         events,
     };
     let root =
-        RootSupervisor::start(RootSupervisor::address(&metrics), settings, vec![child]).await;
+        RootSupervisor::start(RootSupervisor::create_addr(&metrics), settings, vec![child]).await;
     Memory { root: root.expect("the actor comes up"), addr, service }
 }
 

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::routing::{get, post};
 use bizra_config::Config;
-use bizra_domain::inference::admission::{AdmissionController, AdmissionRules};
+use bizra_domain::inference::admission::{AdmissionController, AdmissionLimits};
 use bizra_domain::inference::fairness::RecentClientUsage;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::inference::route::{BackendLoad, RouteCandidate, RouteStep};
 use bizra_domain::inference::{Tier, route};
-use bizra_domain::ledger::{ApiKeyLimits, LOCAL, Usage, UsageEstimate};
+use bizra_domain::ledger::{ApiKeyLimits, LOCAL, UsageCounters, UsageUpperBound};
 use bizra_domain::rate::ClientIdentity;
 use bizra_omega::actors::hunter;
 use bizra_omega::messages::addr::Deadline;
@@ -65,13 +65,13 @@ async fn charges(node: &ActorHandles, keys: &[ClientIdentity]) {
                 .accounts
                 .reserve_token_budget(
                     key,
-                    UsageEstimate { model: None, input_max: 9, output_max: 9 },
+                    UsageUpperBound { model: None, input_max: 9, output_max: 9 },
                 )
                 .await;
             bill = Some(Box::new(hold.unwrap().create_usage_charge(
                 LOCAL,
                 "m",
-                Usage::for_request(9, 0, 9, Duration::ZERO),
+                UsageCounters::for_request(9, 0, 9, Duration::ZERO),
             )));
         }
         let draft = EnvelopeDraft {
@@ -131,7 +131,7 @@ async fn many_keys(node: &ActorHandles, keys: &[ClientIdentity]) {
 /// Measures fair queuing of 1,000 requests from 1,000 clients: each is routed, queued, and admitted by its share.
 fn shares() {
     for count in [10, 100, 1000] {
-        let door = |_| AdmissionController::new(AdmissionRules { parallel: 1, waiting_max: 1000 });
+        let door = |_| AdmissionController::new(AdmissionLimits { parallel: 1, waiting_max: 1000 });
         let (mut doors, mut shares): (Vec<_>, _) =
             ((0..count).map(door).collect(), RecentClientUsage::default());
         let status = BackendLoad {
@@ -231,7 +231,7 @@ async fn main() {
     let (dir, mut config) = (tempfile::tempdir().unwrap(), Config::default());
     (config.node.data_dir, config.inference.openai) =
         (dir.path().to_owned(), vec![toml::from_str(&server).unwrap()]);
-    let node = node::start_embedded(config).await.unwrap();
+    let node = node::start_in_process(config).await.unwrap();
     let mut keys = Vec::new();
     for name in 0..KEYS {
         let terms = ApiKeyLimits { tokens_per_day: Some(1 << 30), ..ApiKeyLimits::default() };

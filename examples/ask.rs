@@ -25,7 +25,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // The node stores its keys and data here. Only one node at a time can use a data directory.
     let mut config = Config::default();
     config.node.data_dir = std::env::temp_dir().join("bizra-example");
-    let node = node::start_embedded(config).await?;
+    let node = node::start_in_process(config).await?;
 
     let deadline = Deadline::after(Duration::from_secs(60));
     let client = std::net::IpAddr::from(Ipv4Addr::LOCALHOST).into();

@@ -32,7 +32,7 @@ use crate::messages::addr::{
     ActorMessage, ActorName, Deadline, MailboxItem, MailboxPermit, QueuedMessage, Reply,
     run_unless_cancelled,
 };
-use crate::messages::supervisor::{ActorInfo, Fault, HandledMessageTotals};
+use crate::messages::supervisor::{ActorInfo, HandledMessageTotals, InjectableFault};
 use crate::metrics::{ActorCallMeter, Metrics};
 use crate::trace;
 
@@ -189,7 +189,7 @@ impl ActorMessageContext {
     /// type.
     fn spawn_boxed(self, work: BoxFuture<'static, ()>, is_durable: bool) {
         let Self { actor, kind, deadline, permit, heartbeat } = self;
-        let tracked = heartbeat.track_spawned_work(HandlerSpawnedTask {
+        let tracked = heartbeat.track_spawned_task(HandlerSpawnedTask {
             kind,
             is_durable,
             deadline: deadline.instant(),
@@ -296,17 +296,17 @@ struct HandlerSpawnedTaskGuard(Arc<ActorLiveness>, u64);
 
 impl Drop for HandlerSpawnedTaskGuard {
     fn drop(&mut self) {
-        self.0.lock_spawned_work().1.remove(&self.1);
+        self.0.lock_spawned_tasks().1.remove(&self.1);
     }
 }
 
 impl ActorLiveness {
-    fn lock_spawned_work(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, HandlerSpawnedTask>)> {
+    fn lock_spawned_tasks(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, HandlerSpawnedTask>)> {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn track_spawned_work(self: &Arc<Self>, work: HandlerSpawnedTask) -> HandlerSpawnedTaskGuard {
-        let (last, all) = &mut *self.lock_spawned_work();
+    fn track_spawned_task(self: &Arc<Self>, work: HandlerSpawnedTask) -> HandlerSpawnedTaskGuard {
+        let (last, all) = &mut *self.lock_spawned_tasks();
         *last += 1;
         all.insert(*last, work);
         HandlerSpawnedTaskGuard(Arc::clone(self), *last)
@@ -314,14 +314,14 @@ impl ActorLiveness {
 
     /// Returns the oldest spawned task that is past its deadline, with its sequence number. Uninterruptible (durable)
     /// writes come last.
-    pub(crate) fn oldest_overdue_work(&self) -> Option<(u64, HandlerSpawnedTask)> {
-        let (now, work) = (Instant::now(), self.lock_spawned_work());
+    pub(crate) fn oldest_overdue_task(&self) -> Option<(u64, HandlerSpawnedTask)> {
+        let (now, work) = (Instant::now(), self.lock_spawned_tasks());
         let overdue = work.1.iter().filter(|(_, work)| work.deadline < now);
         overdue.map(|(number, work)| (*number, *work)).min_by_key(|(_, work)| work.is_durable)
     }
 
     /// Aborts the background tasks that this run of the actor spawned.
-    pub(crate) fn abort_spawned_work(&self) {
+    pub(crate) fn abort_spawned_tasks(&self) {
         self.ended.cancel();
     }
 
@@ -400,7 +400,7 @@ impl ActorLiveness {
     }
 
     /// Whether the actor exited by returning an error, as opposed to panicking.
-    pub(crate) fn returned_error(&self) -> bool {
+    pub(crate) fn has_exited_with_error(&self) -> bool {
         self.returned_error.load(Ordering::Relaxed)
     }
 }
@@ -449,7 +449,7 @@ impl Drop for HandlerRunningGuard<'_> {
 
 /// Callback that registers a newly spawned actor's ractor cell with its supervisor, before it can raise a supervision
 /// event.
-pub(crate) type RegisterCell = Box<dyn FnOnce(ActorCell) + Send>;
+pub(crate) type RegisterActorCellFn = Box<dyn FnOnce(ActorCell) + Send>;
 
 /// Runs an [`Actor`] as a ractor actor.
 pub(crate) struct ActorRunner<A: Actor> {
@@ -489,7 +489,7 @@ pub(crate) struct ActorRunnerState<S> {
 }
 
 impl<A: Actor> ActorRunner<A> {
-    async fn handle_delivery(
+    async fn handle_queued_message(
         &self,
         queued: QueuedMessage<A::Msg>,
         state: &mut ActorRunnerState<A::State>,
@@ -508,7 +508,7 @@ impl<A: Actor> ActorRunner<A> {
             self.meter.skipped.inc();
             return Ok(());
         }
-        permit.mark_started();
+        permit.mark_handler_started();
         let place = self.message_kind_index(message.kind(), &mut state.kinds);
         self.heartbeat.kind.store(place + 1, Ordering::Relaxed);
         let context = ActorMessageContext {
@@ -553,16 +553,16 @@ impl<A: Actor> ActorRunner<A> {
 
     fn apply_injected_fault(
         &self,
-        fault: Fault,
+        fault: InjectableFault,
         myself: &ActorRef<MailboxItem<A::Msg>>,
     ) -> Result<(), ActorError> {
         match fault {
-            Fault::Panic => std::panic::panic_any("injected: panic".to_owned()),
-            Fault::Error => return Err("injected: error".into()),
-            Fault::Stop => myself.stop(Some("injected: stop".to_owned())),
-            Fault::Kill => myself.kill(),
+            InjectableFault::Panic => std::panic::panic_any("injected: panic".to_owned()),
+            InjectableFault::Error => return Err("injected: error".into()),
+            InjectableFault::Stop => myself.stop(Some("injected: stop".to_owned())),
+            InjectableFault::Kill => myself.kill(),
             // Handled by the caller, which can wait.
-            Fault::Freeze => {}
+            InjectableFault::Freeze => {}
         }
         Ok(())
     }
@@ -571,7 +571,7 @@ impl<A: Actor> ActorRunner<A> {
 impl<A: Actor> ractor::Actor for ActorRunner<A> {
     type Msg = MailboxItem<A::Msg>;
     type State = ActorRunnerState<A::State>;
-    type Arguments = RegisterCell;
+    type Arguments = RegisterActorCellFn;
 
     async fn pre_start(
         &self,
@@ -606,10 +606,10 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
         }
         let busy = HandlerRunningGuard::new(&self.heartbeat);
         let outcome = match mail {
-            MailboxItem::Work(work) => self.handle_delivery(work, state).await,
+            MailboxItem::Work(work) => self.handle_queued_message(work, state).await,
             MailboxItem::Probe => self.actor.check_health(&mut state.inner).await,
             MailboxItem::Internal(_) => Ok(()),
-            MailboxItem::Fault(Fault::Freeze) => std::future::pending().await,
+            MailboxItem::Fault(InjectableFault::Freeze) => std::future::pending().await,
             MailboxItem::Fault(fault) => self.apply_injected_fault(fault, &myself),
         };
         drop(busy);
@@ -630,7 +630,7 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
             self.heartbeat.tasks.wait().await;
         }
         // Callers wait for the next incarnation, so long-running work must not delay it.
-        self.heartbeat.abort_spawned_work();
+        self.heartbeat.abort_spawned_tasks();
         self.actor.stop(&mut state.inner, is_ordered).await;
         Ok(())
     }

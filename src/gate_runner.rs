@@ -145,7 +145,7 @@ impl GateEvaluator {
             return inputs.into_iter().map(refuse).collect();
         }
         if is_small_batch(&inputs) {
-            return self.evaluate_all(inputs);
+            return self.run_gates_sequentially(inputs);
         }
         let mut tasks = JoinSet::new();
         for (index, chunk) in split_into_chunks(inputs).into_iter().enumerate() {
@@ -154,7 +154,7 @@ impl GateEvaluator {
             let judge = self.clone();
             tasks.spawn_blocking(move || {
                 let _worker = worker;
-                (index, judge.evaluate_all(chunk))
+                (index, judge.run_gates_sequentially(chunk))
             });
         }
         join_in_order(tasks).await
@@ -166,7 +166,11 @@ impl GateEvaluator {
         // There are as many receipts as inputs.
         self.run_gates_on_batch(vec![input]).await.pop().unwrap_or_else(|| {
             let reason = "internal error: the gates gave no verdict on this content";
-            self.rejection_receipt(GateInput::text(content), RejectCode::RejectInternal, reason)
+            self.rejection_receipt(
+                GateInput::from_plain_text(content),
+                RejectCode::RejectInternal,
+                reason,
+            )
         })
     }
 
@@ -178,11 +182,11 @@ impl GateEvaluator {
         reason: &str,
     ) -> GateCheckReceipt {
         let digest = self.constitution.digest();
-        GateCheckReceipt::rejection(self.profile, digest, input.content, code, reason)
+        GateCheckReceipt::rejected_without_checks(self.profile, digest, input.content, code, reason)
     }
 
     /// Evaluates `inputs` in order on the current thread.
-    fn evaluate_all(&self, inputs: Vec<GateInput>) -> Vec<GateCheckReceipt> {
+    fn run_gates_sequentially(&self, inputs: Vec<GateInput>) -> Vec<GateCheckReceipt> {
         // Gates are timed only for a single input, whose receipt a person may read. In a batch, reading the clock would
         // cost more than the gates.
         let is_timed = inputs.len() == 1;
@@ -224,7 +228,7 @@ impl GateEvaluator {
             );
             let digest = self.constitution.digest();
             let reason = "a gate failed; the node's log says why";
-            GateCheckReceipt::rejection(
+            GateCheckReceipt::rejected_without_checks(
                 self.profile,
                 digest,
                 content,
@@ -295,12 +299,13 @@ mod tests {
 
     fn input(content: Vec<u8>, score: Option<f64>) -> GateInput {
         let score = score.map(|score| Score::try_from(score).unwrap());
-        GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::text(content) }
+        GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::from_plain_text(content) }
     }
 
     #[test]
     fn chunks_keep_every_input_in_order() {
-        let inputs: Vec<_> = (0..500).map(|n| GateInput::text(vec![b'x'; n * 100])).collect();
+        let inputs: Vec<_> =
+            (0..500).map(|n| GateInput::from_plain_text(vec![b'x'; n * 100])).collect();
         let sizes: Vec<_> = inputs.iter().map(|input| input.content.len()).collect();
         let chunks = split_into_chunks(inputs);
         assert!(chunks.len() > 100);
@@ -312,21 +317,22 @@ mod tests {
     fn a_panic_costs_one_verdict() {
         let receipt = judge().run_catching_panic(input(vec![], None), |_| panic!("a gate"));
         assert!(!receipt.passed());
-        assert_eq!(receipt.code(), Some(RejectCode::RejectInternal));
+        assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectInternal));
     }
 
     #[test]
     fn a_single_judgement_is_timed_and_a_batch_is_not() {
-        let one = judge().evaluate_all(vec![input(vec![], Some(1.0))]);
+        let one = judge().run_gates_sequentially(vec![input(vec![], Some(1.0))]);
         assert!(one[0].gate_duration(0).is_some());
-        let two = judge().evaluate_all(vec![input(vec![], Some(1.0)); 2]);
+        let two = judge().run_gates_sequentially(vec![input(vec![], Some(1.0)); 2]);
         assert!(two[0].gate_duration(0).is_none());
     }
 
     #[test]
     fn every_verdict_is_counted_by_gate_and_outcome() {
         let metrics = Metrics::new();
-        judge_of(&metrics).evaluate_all(vec![input(vec![], Some(1.0)), input(vec![0xff], None)]);
+        judge_of(&metrics)
+            .run_gates_sequentially(vec![input(vec![], Some(1.0)), input(vec![0xff], None)]);
         let text = metrics.encode().unwrap();
         for line in [
             "bizra_gate_verdicts_total{gate=\"schema\",outcome=\"passed\"} 1",
@@ -350,9 +356,9 @@ mod tests {
                 batch.into_iter().map(|(content, score)| input(content, score)).collect();
             let singly: Vec<_> = inputs
                 .iter()
-                .flat_map(|input| judge.evaluate_all(vec![input.clone()]))
+                .flat_map(|input| judge.run_gates_sequentially(vec![input.clone()]))
                 .collect();
-            prop_assert_eq!(judge.evaluate_all(inputs), singly);
+            prop_assert_eq!(judge.run_gates_sequentially(inputs), singly);
         }
     }
 }

@@ -3,12 +3,12 @@
 //! Every subsystem is a supervised actor. The domain logic is in [`proof`], [`gates`] and [`domain`], which do not
 //! depend on actors. [`messages`] defines each actor's requests, and [`actors`] are thin shells between the two.
 //!
-//! [`node::start`] runs a node with its HTTP API; [`node::start_embedded`] runs one that is reachable only in-process.
+//! [`node::start`] runs a node with its HTTP API; [`node::start_in_process`] runs one that is reachable only in-process.
 //!
 //! # Example
 //!
 //! Start an embedded node and sign a message with its identity. `examples/ask.rs` also generates an answer, which needs
-//! an engine process: see [`engine_program::run_if_requested`].
+//! an engine process: see [`engine_program::run_as_engine_if_requested`].
 //!
 //! ```
 //! # #[tokio::main]
@@ -19,13 +19,13 @@
 //! let mut config = Config::default();
 //! config.node.data_dir = dir.path().join("node");
 //! config.inference.ollama.url.clear(); // Do not probe for a local Ollama server.
-//! let node = node::start_embedded(config).await?;
+//! let node = node::start_in_process(config).await?;
 //!
 //! let identity = &node.handles().identity;
 //! let deadline = Deadline::after(std::time::Duration::from_secs(30));
 //! let signed = identity.sign(deadline, SignaturePurpose::Message, vec!["hello".into()]).await??.remove(0);
 //! assert_eq!(signed.node_id, identity.active(deadline).await?.node_id);
-//! assert!(signed.public_key.verify_message(b"hello", &signed.signature).is_ok());
+//! assert!(signed.public_key.verify_prehashed_or_raw_message(b"hello", &signed.signature).is_ok());
 //! node.shutdown().await;
 //! # Ok(()) }
 //! ```

@@ -7,7 +7,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use bizra_config::{LogConfig, LogFormat, TelemetryConfig};
+use bizra_config::{LogFormat, LoggingConfig, TelemetryConfig};
 use tracing::error;
 use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::layer::SubscriberExt;
@@ -45,7 +45,7 @@ pub struct LoggingError {
 ///
 /// # Errors
 /// When the log filter is invalid, or the trace exporter cannot be created.
-pub fn start(log: &LogConfig, telemetry: &TelemetryConfig) -> Result<(), LoggingError> {
+pub fn start(log: &LoggingConfig, telemetry: &TelemetryConfig) -> Result<(), LoggingError> {
     let fail = |key, reason: String| LoggingError { key, reason };
     // Trace spans are enabled regardless of the log filter.
     let spans = match telemetry.endpoint {

@@ -14,7 +14,7 @@ use bizra_omega::http::question::print_candidate_questions;
 use bizra_omega::logging;
 use bizra_omega::node::{self, StartError};
 use bizra_os::open_files;
-use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, environment};
+use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
 use bizra_terminal::fetch::resolve_startup_model;
 use bizra_terminal::passphrase;
 use clap::Parser;
@@ -33,7 +33,7 @@ const EXIT_USAGE: u8 = 2;
 const WATCHDOG_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 fn main() -> ExitCode {
-    if let Some(code) = bizra_engine::program::run_if_requested(std::env::args_os()) {
+    if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
     }
     if std::env::args_os().nth(1).is_some_and(|it| it == PARSE_REQUEST_ARGUMENT) {
@@ -57,7 +57,7 @@ fn run_node_from_args() -> ExitCode {
     let is_agreed = args.assumes_yes();
     let (path, flags) = args.into_parts();
     let has_model_flag = flags.model.is_some();
-    let loaded = Config::load_with_sources(path.as_deref(), environment(), &flags);
+    let loaded = Config::load_with_sources(path.as_deref(), env_vars_lossy(), &flags);
     let (mut config, sources) = match loaded {
         Ok(loaded) => loaded,
         Err(error) => return report_usage_error(&error.to_string()),
@@ -72,7 +72,7 @@ fn run_node_from_args() -> ExitCode {
         return report_failure(&format!("failed to apply inference.edge.threads: {error}"));
     }
     // Before the runtime starts, whose signal handling would keep Ctrl-C from ending the prompt.
-    let passphrase = match passphrase::prompt_for_keystore(&config.node) {
+    let passphrase = match passphrase::prompt_for_keystore_passphrase(&config.node) {
         Ok(passphrase) => passphrase,
         Err(error) => return report_usage_error(&error.to_string()),
     };

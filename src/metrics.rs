@@ -25,12 +25,12 @@ mod routing;
 mod sockets;
 
 pub use actors::{ActorCallMeter, ActorLabel, MessageHandlerLabels, RestartLabels};
-pub use federation::{FederationMeter, PeerAnswerCheckLabel, ProposalOutcomeLabel};
+pub use federation::{FederationMeter, ProposalOutcomeLabel, SpotCheckResultLabel};
 pub use gates::{GateLabels, GateMeter};
 pub use http::{HttpLabels, HttpResponseLabels};
 pub(crate) use inference::GenerationStats;
 pub use inference::{
-    AttemptLabels, BackendLabel, InferenceMeter, InferenceOutcomeLabel, TokenLabels,
+    BackendAttemptLabels, BackendLabel, InferenceMeter, InferenceOutcomeLabel, TokenLabels,
 };
 pub use ledger::LedgerMeter;
 pub use models::ModelPullMeter;
@@ -98,7 +98,7 @@ impl Metrics {
         let pulls = ModelPullMeter::register(registry.sub_registry_with_prefix("model"));
         let routing = RoutingMeter::register(registry.sub_registry_with_prefix("inference"));
         let sockets = sockets::SocketMetrics::register(registry.sub_registry_with_prefix("ws"));
-        process::register(registry, &sources);
+        process::register_build_store_and_log_metrics(registry, &sources);
         Self(Arc::new(MetricsInner {
             registry: every,
             actors,

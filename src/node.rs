@@ -11,16 +11,16 @@ use bizra_backends::models::ModelStore;
 use bizra_config::{Config, InferenceConfig};
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::embedding::{Embed, EmbedderId};
-use bizra_domain::federation::ProposalLimits;
+use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_domain::inference::Tier;
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::generate::GenerateLimits;
 use bizra_gates::constitution::Constitution;
 use bizra_gates::redaction::Redactor;
-use bizra_os::machine::free_bytes;
+use bizra_os::machine::available_disk_bytes;
 use bizra_os::{clock, process};
 use bizra_p2p::link::PeerRoutingEntry;
-use bizra_p2p::membership::Membership;
+use bizra_p2p::membership::MembershipWatchSender;
 use bizra_proof::envelope::ImplausibleSystemClock;
 use bizra_proof::replay::ReplayWindowLimits;
 use bizra_store::audit::{AuditLog, AuditLogRotationLimits};
@@ -48,7 +48,7 @@ use crate::logging;
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Deadline;
 use crate::messages::event::{EventBus, Topic};
-use crate::messages::gate_chain::ReloadError;
+use crate::messages::gate_chain::ConstitutionReloadError;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::{Metrics, StoreStatus};
 use crate::supervisor::{ChildSpec, RootSupervisor, RootSupervisorExit};
@@ -75,15 +75,15 @@ const PEER_PARALLEL: usize = 4;
 pub struct Node {
     /// HTTP listener. Declared first, so that its address file is removed before the data directory lock is released.
     http_listener: RunningListener,
-    embedded: EmbeddedNode,
+    embedded: InProcessNode,
     /// Time for which the node still accepts connections after shutdown begins.
     drain: Duration,
 }
 
 /// A running node that is reachable only in-process, through its actor addresses: it has no listener, API token or
-/// address file. Dropping it stops it abruptly; see [`EmbeddedNode::shutdown`].
+/// address file. Dropping it stops it abruptly; see [`InProcessNode::shutdown`].
 #[derive(Debug)]
-pub struct EmbeddedNode {
+pub struct InProcessNode {
     root: RootSupervisor,
     handles: ActorHandles,
     grace: Duration,
@@ -146,7 +146,7 @@ pub fn start_with_passphrase(
 /// # Errors
 /// As [`start`].
 #[inline(never)]
-pub fn start_embedded(config: Config) -> BoxFuture<'static, Result<EmbeddedNode, StartError>> {
+pub fn start_in_process(config: Config) -> BoxFuture<'static, Result<InProcessNode, StartError>> {
     Box::pin(async move {
         let ground = NodeStartupResources::acquire(&config, None).await?;
         let (inside, ()) =
@@ -184,7 +184,7 @@ impl NodeStartupResources {
             store.set_retention(retention);
         }
         if !config.store.keep_answer_text {
-            store.stop_storing_bodies();
+            store.stop_storing_envelope_bodies();
         }
         let keystore = keys::open_keystore(&config.node, passphrase, &store).await?;
         let file = config.gates.constitution.as_deref();
@@ -209,17 +209,27 @@ async fn start_actors<T>(
         &Metrics,
         EmbedderId,
     ) -> (Option<ChildSpec>, T),
-) -> Result<(EmbeddedNode, T), StartError> {
+) -> Result<(InProcessNode, T), StartError> {
     let NodeStartupResources { lock, store, keystore, constitution, servers, redactor, embedder } =
         resources;
     let (data_dir, file) = (config.node.data_dir.clone(), config.gates.constitution.clone());
 
     let metrics = build_metrics(config, &store);
     let events = EventBus::new(metrics.dropped_events_counter());
-    events.register_topics([Topic::Actors, Topic::Inference, Topic::Envelopes, Topic::Findings]);
-    events.register_topics([Topic::Federation, Topic::Consensus, Topic::Models, Topic::Patterns]);
+    events.mark_topics_as_having_publisher([
+        Topic::Actors,
+        Topic::Inference,
+        Topic::Envelopes,
+        Topic::Findings,
+    ]);
+    events.mark_topics_as_having_publisher([
+        Topic::Federation,
+        Topic::Consensus,
+        Topic::Models,
+        Topic::Patterns,
+    ]);
     let plan = ChildSpecBuilder::new(&config.supervisor, drain_timeout, &metrics, &events);
-    let supervisor = RootSupervisor::address(&metrics);
+    let supervisor = RootSupervisor::create_addr(&metrics);
 
     let store_actor = store::StoreActor { store: Arc::clone(&store) };
     let (store_child, _) = plan.actor_spec(store::NAME, move || store_actor.clone());
@@ -250,7 +260,7 @@ async fn start_actors<T>(
             meter: envelope_meter.clone(),
         });
 
-    let (membership, books) = (Membership::default(), Arc::downgrade(&store));
+    let (membership, books) = (MembershipWatchSender::default(), Arc::downgrade(&store));
     let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
     let budgets = store
         .load_api_key_budgets(clock::now_ms())?
@@ -341,7 +351,7 @@ async fn start_actors<T>(
 
     let witness_every = Duration::from_secs(config.gossip.witness_seconds);
     let consensus_actor = consensus::ConsensusActor {
-        chain: consensus::SharedChainState::new(
+        chain: consensus::ConsensusStateAcrossRestarts::new(
             membership.clone(),
             data_dir.clone(),
             witness_every,
@@ -349,7 +359,7 @@ async fn start_actors<T>(
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
-        bounds: ProposalLimits::default(),
+        bounds: ProposalRetentionLimits::default(),
         now_ms: clock::now_ms,
         events: events.clone(),
         meter: metrics.federation_meter(),
@@ -445,12 +455,12 @@ async fn start_actors<T>(
     ];
     let (http_child, opened) = build_http_actor(&plan, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
-    let settings = plan.settings();
+    let settings = plan.supervisor_settings();
     let root =
         RootSupervisor::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
     let grace =
         Duration::from_secs(config.supervisor.shutdown_seconds).saturating_sub(drain_timeout);
-    Ok((EmbeddedNode { root, handles, grace, store: StoreCloseGuard(store), _lock: lock }, opened))
+    Ok((InProcessNode { root, handles, grace, store: StoreCloseGuard(store), _lock: lock }, opened))
 }
 
 impl Node {
@@ -492,7 +502,7 @@ impl Node {
         self.http_listener.reload_tls();
         let wait = Deadline::after(CALL_TIMEOUT);
         match self.handles().gate_chain.reload(wait).await {
-            Ok(Ok(_) | Err(ReloadError::BuiltIn)) => {}
+            Ok(Ok(_) | Err(ConstitutionReloadError::BuiltIn)) => {}
             Ok(Err(error)) => {
                 warn!(%error, "failed to reload the constitution, keeping the current one")
             }
@@ -501,7 +511,7 @@ impl Node {
     }
 }
 
-impl EmbeddedNode {
+impl InProcessNode {
     /// Returns the actor addresses for use outside the supervision tree.
     pub fn handles(&self) -> &ActorHandles {
         &self.handles
@@ -568,13 +578,13 @@ fn build_metrics(config: &Config, store: &Arc<Store>) -> Metrics {
         let store = store.upgrade()?;
         let refusal = store.current_write_error();
         Some(StoreStatus {
-            free_bytes: free_bytes(&dir),
+            free_bytes: available_disk_bytes(&dir),
             free_bytes_min,
             is_writable: !matches!(
                 refusal.as_deref(),
                 Some(StoreError::ReadOnly(_) | StoreError::ModifiedExternally(_))
             ),
-            waiting: store.pending_writes(),
+            waiting: store.pending_write_count(),
             refusal: refusal.map(|refusal| refusal.to_string()),
             remark: store_degraded_reason(&store),
         })
@@ -584,8 +594,8 @@ fn build_metrics(config: &Config, store: &Arc<Store>) -> Metrics {
 
 /// Returns the most urgent store problem that makes a working node `degraded`.
 fn store_degraded_reason(store: &Store) -> Option<String> {
-    if store.current_write_duration() > WRITE_OVERDUE {
-        let seconds = store.current_write_duration().as_secs();
+    if store.current_write_elapsed() > WRITE_OVERDUE {
+        let seconds = store.current_write_elapsed().as_secs();
         return Some(format!(
             "the store has been busy with one write for {seconds} s; check the disk"
         ));
@@ -595,7 +605,7 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
             "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"
         ));
     }
-    let remark = match (store.duplicate_node_seen_ms(), store.database_copy_detected_ms()) {
+    let remark = match (store.duplicate_identity_seen_ms(), store.database_copy_detected_ms()) {
         (Some(_), _) => "another node signs with this node's private key; stop one of them",
         (None, Some(_)) => {
             "this node's database is a copy, so consensus is disabled and it lacks API key revocations made since; see: bizra restore --help"

@@ -15,7 +15,7 @@ pub use child::ChildSpec;
 use child::{ChildCommand, ChildHandle};
 use child_cells::ChildCellRegistry;
 use futures_util::FutureExt;
-use internal_events::{InternalEvent, SupervisorRef, send_to_self, send_to_self_after};
+use internal_events::{SupervisorInternalEvent, SupervisorRef, send_to_self, send_to_self_after};
 use ractor::{ActorCell, ActorProcessingErr, SupervisionEvent};
 pub use root::{RootSupervisor, RootSupervisorExit, nested_supervisor_spec};
 use task_clock::PeriodicTickCounter;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{error, warn};
 
-use crate::actor::{ActorLiveness, RegisterCell};
+use crate::actor::{ActorLiveness, RegisterActorCellFn};
 use crate::messages::addr::MailboxItem;
 use crate::messages::event::{ActorLifecycleChange, EventBus};
 use crate::messages::supervisor::{ActorFailure, FAILURES_MAX, SupervisorMsg};
@@ -119,7 +119,7 @@ struct ActorTaskPastDeadline {
 impl RunningChild {
     /// Returns the kind of the message whose spawned task is past its deadline, if any.
     fn overdue_message_kind(&self) -> Option<&'static str> {
-        let (_, work) = self.live.heartbeat.oldest_overdue_work()?;
+        let (_, work) = self.live.heartbeat.oldest_overdue_task()?;
         self.overdue.is_some_and(|it| it.is_confirmed).then_some(work.kind)
     }
 
@@ -127,7 +127,7 @@ impl RunningChild {
     /// restarted for it, returns the kind of message that spawned the task.
     fn detect_stuck_task(&mut self, now_tick: u64) -> Option<&'static str> {
         let before = self.overdue.take();
-        let (number, work) = self.live.heartbeat.oldest_overdue_work()?;
+        let (number, work) = self.live.heartbeat.oldest_overdue_task()?;
         let since = before.filter(|it| it.number == number).map(|it| it.since);
         let (is_confirmed, since) = (since.is_some(), since.unwrap_or(now_tick));
         self.overdue = Some(ActorTaskPastDeadline { number, since, is_confirmed });
@@ -138,7 +138,7 @@ impl RunningChild {
 impl Drop for RunningChild {
     fn drop(&mut self) {
         // A handler that loops forever never drops the state that would otherwise do this.
-        self.live.heartbeat.abort_spawned_work();
+        self.live.heartbeat.abort_spawned_tasks();
     }
 }
 
@@ -179,7 +179,11 @@ impl Supervisor {
                         pause_ms, "actor is down; backing off before the next restart"
                     );
                     self.settings.metrics.set_backoff(name, pause_ms);
-                    send_to_self_after(myself, pause, InternalEvent::Elapsed { child, generation });
+                    send_to_self_after(
+                        myself,
+                        pause,
+                        SupervisorInternalEvent::Elapsed { child, generation },
+                    );
                 }
                 SupervisorAction::Ready => {
                     self.ready.send_replace(true);
@@ -196,7 +200,7 @@ impl Supervisor {
         let spec = &self.children[child];
         spec.mark_starting(generation);
         let known = self.known.clone();
-        let announce: RegisterCell = Box::new({
+        let announce: RegisterActorCellFn = Box::new({
             let known = known.clone();
             move |cell| {
                 known.insert(child, generation, cell);
@@ -209,9 +213,9 @@ impl Supervisor {
             if spec.launch.starts_on_first_poll() { (&mut launching).now_or_never() } else { None };
         let finish = move |live: Result<ChildHandle, String>| {
             if live.is_err() {
-                known.unregister(child, generation).inspect(ActorCell::kill);
+                known.remove_by_child_and_generation(child, generation).inspect(ActorCell::kill);
             }
-            send_to_self(&myself, InternalEvent::Launched { child, generation, live });
+            send_to_self(&myself, SupervisorInternalEvent::Launched { child, generation, live });
         };
         if let Some(launched) = at_once {
             return finish(launched.map_err(|failure| root::error_message(&*failure)));
@@ -297,7 +301,7 @@ impl Supervisor {
         if !is_ordered {
             self.known.kill(child, generation);
         }
-        let later = InternalEvent::StopDue { child, generation, was_killed: !is_ordered };
+        let later = SupervisorInternalEvent::StopDue { child, generation, was_killed: !is_ordered };
         send_to_self_after(myself, if is_ordered { spec.stop_grace } else { KILL_GRACE }, later);
     }
 
@@ -316,7 +320,7 @@ impl Supervisor {
         let name = self.children[child].name.as_str();
         if was_killed {
             error!(actor = name, "actor did not exit after a kill, abandoning it");
-            self.known.unregister(child, generation);
+            self.known.remove_by_child_and_generation(child, generation);
             let text = "did not exit after a kill".to_owned();
             return self.on_child_exit(
                 child,
@@ -332,7 +336,7 @@ impl Supervisor {
         send_to_self_after(
             myself,
             KILL_GRACE,
-            InternalEvent::StopDue { child, generation, was_killed: true },
+            SupervisorInternalEvent::StopDue { child, generation, was_killed: true },
         );
         Ok(())
     }
@@ -479,7 +483,7 @@ impl Supervisor {
         }
         for (child, generation, text) in frozen {
             self.settings.metrics.record_missed_heartbeat(self.children[child].name.as_str());
-            self.known.unregister(child, generation).inspect(ActorCell::kill);
+            self.known.remove_by_child_and_generation(child, generation).inspect(ActorCell::kill);
             self.on_child_exit(child, generation, ActorExitKind::Frozen, text, myself, state)?;
         }
         Ok(())
@@ -501,12 +505,12 @@ impl Drop for Supervisor {
 impl ractor::Actor for Supervisor {
     type Msg = MailboxItem<SupervisorMsg>;
     type State = SupervisorState;
-    type Arguments = RegisterCell;
+    type Arguments = RegisterActorCellFn;
 
     async fn pre_start(
         &self,
         myself: SupervisorRef,
-        announce: RegisterCell,
+        announce: RegisterActorCellFn,
     ) -> Result<SupervisorState, ActorProcessingErr> {
         announce(myself.get_cell());
         let children = self.children.iter().map(|spec| (spec.rules, spec.last_generation()));
@@ -528,7 +532,7 @@ impl ractor::Actor for Supervisor {
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
         myself.send_interval(self.settings.watch.heartbeat, || {
-            MailboxItem::Internal(Box::new(InternalEvent::Heartbeat))
+            MailboxItem::Internal(Box::new(SupervisorInternalEvent::Heartbeat))
         });
         self.apply_child_event(restart::SupervisionGroupEvent::Begin, &myself, state)
     }
@@ -547,23 +551,23 @@ impl ractor::Actor for Supervisor {
             }
             MailboxItem::Probe => return Ok(()),
             MailboxItem::Fault(fault) => return root::apply_injected_fault(fault, &myself).await,
-            MailboxItem::Internal(note) => note.downcast::<InternalEvent>(),
+            MailboxItem::Internal(note) => note.downcast::<SupervisorInternalEvent>(),
         };
         let Ok(note) = note else { return Ok(()) };
         match *note {
-            InternalEvent::Launched { child, generation, live } => {
+            SupervisorInternalEvent::Launched { child, generation, live } => {
                 self.on_launched(child, generation, live, &myself, state)
             }
-            InternalEvent::Elapsed { child, generation } => self.apply_child_event(
+            SupervisorInternalEvent::Elapsed { child, generation } => self.apply_child_event(
                 restart::SupervisionGroupEvent::Elapsed { child, generation },
                 &myself,
                 state,
             ),
-            InternalEvent::StopDue { child, generation, was_killed } => {
+            SupervisorInternalEvent::StopDue { child, generation, was_killed } => {
                 self.on_stop_timeout(child, generation, was_killed, &myself, state)
             }
-            InternalEvent::Heartbeat => self.check_child_liveness(&myself, state),
-            InternalEvent::Shutdown => {
+            SupervisorInternalEvent::Heartbeat => self.check_child_liveness(&myself, state),
+            SupervisorInternalEvent::Shutdown => {
                 self.apply_child_event(restart::SupervisionGroupEvent::Shutdown, &myself, state)
             }
         }
@@ -580,13 +584,13 @@ impl ractor::Actor for Supervisor {
             SupervisionEvent::ActorTerminated(cell, _, reason) => (cell, None, reason),
             _ => return Ok(()),
         };
-        let Some((child, generation)) = self.known.remove(&cell) else {
+        let Some((child, generation)) = self.known.remove_by_cell(&cell) else {
             return Ok(());
         };
         let (class, text) = match (failure, reason) {
             (Some(failure), _) => {
                 let present = state.present[child].as_ref();
-                let is_error = present.is_some_and(|p| p.live.heartbeat.returned_error());
+                let is_error = present.is_some_and(|p| p.live.heartbeat.has_exited_with_error());
                 let class = if is_error { ActorExitKind::Error } else { ActorExitKind::Panic };
                 (class, root::error_message(&*failure))
             }

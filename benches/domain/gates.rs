@@ -25,7 +25,7 @@ fn input(content_type: ContentType) -> GateInput {
         content_type,
         snr_claim: Score::try_from(0.9).ok(),
         ihsan_claim: Score::try_from(0.97).ok(),
-        ..GateInput::text(Bytes::from_static(CONTENT))
+        ..GateInput::from_plain_text(Bytes::from_static(CONTENT))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_gates::gate::{
-    ActionForPolicyCheck, ContentMetadata, ContentType, GateContext, GateInput, run,
+    ContentMetadata, ContentType, FateProposedAction, GateContext, GateInput, run,
 };
 use bizra_gates::profile::GateProfile;
 use bizra_proof::bytes::{from_hex, to_hex};
@@ -73,18 +73,18 @@ pub fn gates(content: &[u8]) {
             let facts = ContentMetadata {
                 sources: vec![String::from_utf8_lossy(&content).into_owned()],
                 sender: Some(*SENDER.public_key()),
-                action: Some(ActionForPolicyCheck::default()),
+                action: Some(FateProposedAction::default()),
                 ..ContentMetadata::default()
             };
             let input = GateInput {
                 content_type,
                 facts: Some(Box::new(facts)),
-                ..GateInput::text(content.clone())
+                ..GateInput::from_plain_text(content.clone())
             };
             let judge = |input| run(&CONSTITUTION, profile, input, &GateContext::default());
             let receipt = judge(input.clone());
             assert!(!receipt.verdicts().is_empty());
-            assert_eq!(receipt.passed(), receipt.code().is_none());
+            assert_eq!(receipt.passed(), receipt.rejection_code().is_none());
             assert_eq!(receipt, judge(input));
             let sealed = to_canonical_bytes(&receipt.to_json()).expect("it goes into an envelope");
             assert!(sealed.len() <= GATES_BYTES_MAX / 3, "three of them do");

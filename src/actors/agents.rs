@@ -11,19 +11,19 @@ use std::time::Duration;
 use bizra_agents::agent::{Agent, AgentError, AgentEvent, AgentExitResult, InboxMessage};
 use bizra_agents::permit::AgentPermit;
 use bizra_agents::place::{
-    AgentJournalChanges, AgentRecord, AgentRegistry, AgentReply, NextAgentStep,
+    AgentRecord, AgentRegistry, AgentReply, AgentWritesAndReplies, NextAgentStep,
 };
 use bizra_agents::turn::{
-    AgentInvocationEffects, AgentInvocationError, AgentTurnInput, TurnOutcome,
+    AgentInvocationEffects, AgentInvocationError, AgentInvocationInput, AgentInvocationOutcome,
 };
 use bizra_config::{AgentsConfig, Config};
 use bizra_domain::inference::request::RequestLimits;
 use bizra_os::clock;
 use bizra_os::clock::now_unsigned_ms as now_ms;
-use bizra_p2p::membership::Membership;
+use bizra_p2p::membership::MembershipWatchSender;
 use bizra_proof::bytes::{from_hex, to_hex};
 use bizra_proof::envelope::{
-    EnvelopeDraft, EnvelopeId, PARENTS_MAX, ParentRef, SealedEnvelope, TTL_S_MAX,
+    EnvelopeDraft, EnvelopeId, PARENTS_MAX, ParentEnvelopeRef, SealedEnvelope, TTL_S_MAX,
 };
 use bizra_proof::identity::{SignaturePurpose, SignatureWithSigner};
 use bizra_store::Store;
@@ -84,7 +84,7 @@ pub struct AgentDependencies {
     /// Stores and retrieves patterns.
     pub pattern_memory: Addr<PatternMemoryMsg>,
     /// Federation members that agents can migrate to.
-    pub membership: Membership,
+    pub membership: MembershipWatchSender,
 }
 
 /// Actor that runs agents in sandboxes and migrates them between nodes.
@@ -208,7 +208,7 @@ impl Actor for AgentsActor {
                         && record.home.is_none()
                         && record.agent.hop > 0
                     {
-                        place.broadcast_kill(record.id()).await;
+                        place.broadcast_agent_kill_request(record.id()).await;
                     }
                     reply.send(killed);
                 }
@@ -320,7 +320,7 @@ impl AgentRuntime {
         }
         self.journal.check_writable()?;
         let code = self.sandboxes.compile(code).await?;
-        code.check_grant(&grant)?;
+        code.check_imports_are_granted(&grant)?;
         let id = to_hex(&random_id()?);
         let mut permit = AgentPermit {
             agent: id.clone(),
@@ -350,7 +350,9 @@ impl AgentRuntime {
         let (number, mut replies) =
             (getrandom::u64().map_err(unavailable_error)?, self.journal.subscribe_replies());
         self.journal
-            .apply_and_persist(None, |place| place.post_event(agent, number, event))
+            .apply_and_persist(None, |place| {
+                place.enqueue_event_expecting_reply(agent, number, event)
+            })
             .await?;
         loop {
             match replies.recv().await {
@@ -375,7 +377,7 @@ impl AgentRuntime {
                 // A failed sweep is retried at the next tick.
                 _ = ticks.tick() => {
                     let _ = self.journal.apply_and_persist(None, |place| Ok(place.sweep_expired(now_ms()))).await;
-                    self.journal.with_registry(|place| self.sandboxes.evict_idle_except(&place.wasm_digests_in_use(&AgentJournalChanges::default()))).await;
+                    self.journal.with_registry(|place| self.sandboxes.evict_idle_except(&place.wasm_digests_in_use(&AgentWritesAndReplies::default()))).await;
                 }
                 Some(ended) = tasks.join_next() => {
                     if ended.as_ref().is_err_and(|error| error.is_panic()) {
@@ -398,7 +400,8 @@ impl AgentRuntime {
                     place.records().filter(|it| AgentRegistry::due_action(it, now_ms).is_some())
                 {
                     running.entry(record.id().to_owned()).or_insert_with(|| {
-                        let work = Box::pin(Arc::clone(self).run_next_step(Arc::clone(record)));
+                        let work =
+                            Box::pin(Arc::clone(self).run_due_agent_action(Arc::clone(record)));
                         (record.version, tasks.spawn(ActorName::from(NAME).run_as_caller(work)))
                     });
                 }
@@ -407,7 +410,7 @@ impl AgentRuntime {
         }
     }
 
-    async fn run_next_step(self: Arc<Self>, record: Arc<AgentRecord>) {
+    async fn run_due_agent_action(self: Arc<Self>, record: Arc<AgentRecord>) {
         let done = match AgentRegistry::due_action(&record, now_ms()) {
             Some(NextAgentStep::Turn(event)) => self.run_turn(&record, event).await,
             Some(NextAgentStep::Seal(ending)) => self.seal_final_outcome(&record, ending).await,
@@ -461,7 +464,9 @@ impl AgentRuntime {
         let Some(outcome) = turn.await else { return Ok(()) };
         let outcome = outcome?;
         self.journal
-            .write_with_retry(|place| place.finish_turn(record, event, outcome.clone(), now_ms()))
+            .apply_and_persist_with_retry(|place| {
+                place.record_invocation_result(record, event, outcome.clone(), now_ms())
+            })
             .await;
         Ok(())
     }
@@ -471,8 +476,8 @@ impl AgentRuntime {
         self: &Arc<Self>,
         record: &Arc<AgentRecord>,
         event: &AgentEvent,
-    ) -> Result<TurnOutcome, AgentError> {
-        let turn = AgentTurnInput {
+    ) -> Result<AgentInvocationOutcome, AgentError> {
+        let turn = AgentInvocationInput {
             before: AgentInvocationEffects::unchanged(&record.agent),
             grant: self.journal.with_registry(|place| place.effective_grant(record)).await,
             event: event.clone(),
@@ -508,7 +513,7 @@ impl AgentRuntime {
         let envelope = self.seal_payload(exit_result.envelope_payload(permit), proofs).await?;
         info!(actor = NAME, agent = record.id(), is_done = exit_result.is_done, envelope = %envelope.head.id, "agent ended");
         self.journal
-            .write_with_retry(|place| {
+            .apply_and_persist_with_retry(|place| {
                 place.record_outcome_envelope(record, envelope.to_value(), now_ms())
             })
             .await;
@@ -522,7 +527,10 @@ impl AgentRuntime {
     ) -> Result<SealedEnvelope, AgentError> {
         let deadline = Deadline::after(CALL_TIMEOUT);
         let parent = |(id, hash): &(String, String)| {
-            Some(ParentRef { id: EnvelopeId::from_text(id)?, content_hash: from_hex(hash).ok()? })
+            Some(ParentEnvelopeRef {
+                id: EnvelopeId::from_text(id)?,
+                content_hash: from_hex(hash).ok()?,
+            })
         };
         let constitution =
             self.node.gate_chain.constitution(deadline).await.map_err(unavailable_error)?;

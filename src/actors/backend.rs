@@ -47,7 +47,7 @@ fn unsupported_request_error(model: &str, kind: InferenceRequestKind) -> Backend
 }
 
 /// Returns the error for a backend that cannot continue an interrupted answer.
-fn cannot_continue_error(error: &ServerError) -> BackendError {
+fn continuation_unsupported_error(error: &ServerError) -> BackendError {
     BackendError::Unsupported { field: "prefix", reason: error.to_string() }
 }
 
@@ -131,13 +131,13 @@ async fn send_started_chunk(
     chunks: Option<&mpsc::Sender<AnswerChunk>>,
 ) -> Result<(), BackendError> {
     let Some(pieces) = chunks else { return Ok(()) };
-    let prompt_tokens = estimate::prompt_tokens(request);
+    let prompt_tokens = estimate::estimate_prompt_tokens(request);
     let begun = AnswerChunk::Started { model: model.to_owned(), prompt_tokens };
     pieces.send(begun).await.map_err(|_| BackendError::Cancelled)
 }
 
 /// Assigns random ids to tool calls that have none, since tool results refer to calls by id.
-fn assign_call_ids(calls: &mut [ToolCall]) {
+fn assign_missing_tool_call_ids(calls: &mut [ToolCall]) {
     for call in calls.iter_mut().filter(|call| call.id.is_empty()) {
         let mut drawn = [0; 12];
         // If the RNG fails, a non-unique id is better than none.
@@ -167,13 +167,14 @@ impl BackendAnswer {
             token_texts,
             model: served_model,
         } = self.end;
-        assign_call_ids(&mut calls);
+        assign_missing_tool_call_ids(&mut calls);
         // The server may have been asked for more top logprobs than the client requested.
         let top = request.logprobs.map_or(0, |wanted| wanted.top as usize);
         logprobs.iter_mut().for_each(|token| token.top.truncate(top));
         GenerationResult {
             is_estimated: prompt_tokens.is_none() || completion_tokens.is_none(),
-            prompt_tokens: prompt_tokens.unwrap_or_else(|| estimate::prompt_tokens(request)),
+            prompt_tokens: prompt_tokens
+                .unwrap_or_else(|| estimate::estimate_prompt_tokens(request)),
             cached_tokens,
             completion_tokens: completion_tokens
                 .unwrap_or(self.estimated_tokens.min(request.max_tokens)),

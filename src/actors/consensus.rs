@@ -15,18 +15,18 @@ use arc_swap::ArcSwap;
 use bizra_domain::chain::{Transaction, TransactionPayload};
 use bizra_domain::consensus::{ProposalDecision, SignedProposalDecision};
 use bizra_domain::federation::{
-    PAGE_MAX, PatternProposal, ProposalId, ProposalLimits, ProposalOutcome, RecordedProposal,
-    record,
+    PAGE_MAX, PatternProposal, ProposalId, ProposalOutcome, ProposalRetentionLimits,
+    RecordedProposal, record,
 };
 use bizra_domain::gossip::FederationMode;
 use bizra_domain::gossip::roster::MEMBERS_MAX;
 use bizra_gates::constitution::Constitution;
 use bizra_gates::gate::{
-    ActionForPolicyCheck, ContentMetadata, ContentType, GateCheckReceipt, GateContext, GateInput,
+    ContentMetadata, ContentType, FateProposedAction, GateCheckReceipt, GateContext, GateInput,
 };
 use bizra_gates::profile::GateProfile;
 use bizra_gates::trust::Reputation;
-use bizra_p2p::membership::Membership;
+use bizra_p2p::membership::MembershipWatchSender;
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{PublicKey, SignaturePurpose, SignatureWithSigner};
 use bizra_proof::reject::RejectCode;
@@ -60,8 +60,8 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// Consensus state that survives actor restarts: the command channel to the current driver task, and a lock that lets
 /// only one driver sign at a time.
 #[derive(Clone, Debug)]
-pub struct SharedChainState {
-    membership: Membership,
+pub struct ConsensusStateAcrossRestarts {
+    membership: MembershipWatchSender,
     data_dir: PathBuf,
     witness_interval: Duration,
     /// Command channel to the current consensus driver task.
@@ -71,10 +71,14 @@ pub struct SharedChainState {
     validators: Arc<ArcSwap<Vec<PublicKey>>>,
 }
 
-impl SharedChainState {
+impl ConsensusStateAcrossRestarts {
     /// Creates the shared state. The double-signing guard file is stored in `data_dir`. `witness_interval` is the minimum
     /// interval between transparency log checkpoints submitted for witnessing.
-    pub fn new(membership: Membership, data_dir: PathBuf, witness_interval: Duration) -> Self {
+    pub fn new(
+        membership: MembershipWatchSender,
+        data_dir: PathBuf,
+        witness_interval: Duration,
+    ) -> Self {
         // Closed, until the first driver starts.
         let orders = watch::Sender::new(mpsc::channel(1).0);
         Self {
@@ -97,7 +101,7 @@ struct ProposalObjection {
 
 /// Per-incarnation state of the consensus actor.
 #[derive(Debug)]
-pub struct ConsensusState {
+pub struct ConsensusActorState {
     /// Height of the last single-node decision, locked while the next is made. The store accepts only the next height,
     /// even from work of an earlier incarnation.
     last_height: Arc<Mutex<u64>>,
@@ -108,7 +112,7 @@ pub struct ConsensusState {
 #[derive(Clone, Debug)]
 pub struct ConsensusActor {
     /// Shared state of this node's replica of the federation's BFT chain.
-    pub chain: SharedChainState,
+    pub chain: ConsensusStateAcrossRestarts,
     /// Signs proposals and decisions.
     pub identity: Addr<IdentityMsg>,
     /// Runs the gates on proposals.
@@ -116,7 +120,7 @@ pub struct ConsensusActor {
     /// Persists proposals and their outcomes.
     pub store: Arc<Store>,
     /// Retention limits for stored proposals.
-    pub bounds: ProposalLimits,
+    pub bounds: ProposalRetentionLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Event bus for proposal and decision events.
@@ -127,7 +131,7 @@ pub struct ConsensusActor {
 
 impl Actor for ConsensusActor {
     type Msg = ConsensusMsg;
-    type State = ConsensusState;
+    type State = ConsensusActorState;
 
     async fn start(&self) -> Result<Self::State, ActorError> {
         let height = self.store.run_blocking(Store::decision_counts).await?.height;
@@ -135,7 +139,7 @@ impl Actor for ConsensusActor {
         let (orders, receiver) = mpsc::channel(Self::MAILBOX_CAPACITY);
         self.chain.commands.send_replace(orders);
         let driver = tokio::spawn(Box::pin(ConsensusDriver::run(self.clone(), receiver)));
-        Ok(ConsensusState {
+        Ok(ConsensusActorState {
             last_height: Arc::new(Mutex::new(height)),
             driver: AbortOnDropHandle::new(driver),
         })
@@ -198,7 +202,9 @@ impl Actor for ConsensusActor {
             ConsensusMsg::Blocks { first, reply } => context.spawn_blocking(reply, move || {
                 let store = consensus.store;
                 let page = store.consensus_state().and_then(|kept| {
-                    kept.state.map_or(Ok(Vec::new()), |it| store.blocks(it.federation, first))
+                    kept.state.map_or(Ok(Vec::new()), |it| {
+                        store.read_committed_block_page(it.federation, first)
+                    })
                 });
                 page.map_err(map_store_error)
             }),
@@ -234,7 +240,7 @@ impl ConsensusActor {
         // A proposal that this node committed alone is still new to a federation.
         let is_settled = |it: &RecordedProposal| {
             !status.is_federated()
-                || it.mode() == FederationMode::Federated
+                || it.federation_mode() == FederationMode::Federated
                 || it.commit_height().is_none()
         };
         if let Some(known) = self.find_proposal(proposal.id()).await?.filter(is_settled) {
@@ -250,7 +256,7 @@ impl ConsensusActor {
         let at_ms = (self.now_ms)();
         let (receipt, constitution) = self.run_gates(&proposal, signed.public_key, at_ms).await?;
         let refusal = rejection_outcome(&receipt, &constitution)?;
-        if let Some(code) = receipt.code()
+        if let Some(code) = receipt.rejection_code()
             && proposal.has_harmful_pattern_id()
         {
             // Not stored: the name would appear in listings of rejected proposals.
@@ -264,7 +270,7 @@ impl ConsensusActor {
                 signature: signed.signature,
                 at_ms,
                 constitution: constitution.digest(),
-                gates: record::normalize_receipt(&receipt).map_err(unavailable_error)?,
+                gates: record::canonicalize_gate_receipt(&receipt).map_err(unavailable_error)?,
                 outcome,
             })
         };
@@ -323,8 +329,9 @@ impl ConsensusActor {
                 rule.id
             )));
         }
-        if let Some(ProposalObjection { reason, .. }) =
-            self.submit(TransactionPayload::Pattern((&record).into()), deadline).await?
+        if let Some(ProposalObjection { reason, .. }) = self
+            .submit_transaction_and_wait(TransactionPayload::Pattern((&record).into()), deadline)
+            .await?
         {
             // Not stored: the validators may accept it later.
             self.meter.record_proposal("rejected");
@@ -369,7 +376,7 @@ impl ConsensusActor {
     }
 
     /// Submits an operation and waits until it is committed in a block or too many validators object.
-    async fn submit(
+    async fn submit_transaction_and_wait(
         &self,
         operation: TransactionPayload,
         deadline: Deadline,
@@ -411,12 +418,12 @@ impl ConsensusActor {
         proposer: PublicKey,
         now_ms: i64,
     ) -> Result<(GateCheckReceipt, Arc<Constitution>), ConsensusError> {
-        let action = ActionForPolicyCheck {
+        let action = FateProposedAction {
             signer: Some(proposer),
             known_keys: Some(vec![proposer]),
             receipt_ready: Some(self.store.current_write_error().is_none()),
             inputs: Some(Digest::from(proposal.id().0)),
-            ..ActionForPolicyCheck::default()
+            ..FateProposedAction::default()
         };
         let facts = ContentMetadata {
             sender: Some(proposer),
@@ -426,7 +433,7 @@ impl ConsensusActor {
         let input = GateInput {
             content_type: ContentType::Json,
             facts: Some(Box::new(facts)),
-            ..GateInput::text(proposal.gate_input().map_err(unavailable_error)?)
+            ..GateInput::from_plain_text(proposal.gate_input().map_err(unavailable_error)?)
         };
         let around = GateContext { now_ms, reputation: Reputation::FULL };
         let judge = self.gates.evaluator(GateProfile::Proposal, around);
@@ -508,7 +515,7 @@ fn rejection_outcome(
     constitution: &Constitution,
 ) -> Result<Option<ProposalOutcome>, ConsensusError> {
     let reason = receipt.rejection_reason().unwrap_or_default();
-    match receipt.code() {
+    match receipt.rejection_code() {
         None if receipt.passed() => Ok(constitution.violated_quorum_rule(1, 1).map(|rule| {
             let reason = format!("{}: cannot be satisfied by a single validator", rule.name);
             ProposalOutcome::Rejected { code: rule.id.clone(), reason }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bizra_gates::gate::{ContentMetadata, ContentType, GateInput};
 use bizra_gates::profile::GateProfile;
-use bizra_proof::answer::ConversationLink;
+use bizra_proof::answer::ConversationChainLink;
 use bizra_proof::envelope::log::PAGE_MAX;
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope, SealError,
@@ -39,7 +39,7 @@ mod batch;
 mod events;
 mod provenance;
 
-use provenance::add_provenance;
+use provenance::add_provenance_check_to_report;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "envelope";
@@ -105,7 +105,7 @@ impl Actor for EnvelopeActor {
         let mut window =
             ReplayWindow::new(self.limits, replay.closed_until_ms, replay.unknown_until_ms);
         for (nonce, expires_ms) in replay.nonces {
-            window.restore(nonce, expires_ms);
+            window.restore_persisted_nonce(nonce, expires_ms);
         }
         let active = self.identity.active(Deadline::after(KEY_TIMEOUT)).await;
         let key = active.ok().map(|identity| Arc::new(identity.public_key));
@@ -137,7 +137,7 @@ impl Actor for EnvelopeActor {
             }),
             EnvelopeMsg::Verify { bytes, requires_fresh, reply } => context.spawn(async move {
                 let (report, id) = service.verify(bytes, requires_fresh).await;
-                service.publish_verified(&report, id, false);
+                service.publish_verification_outcome(&report, id, false);
                 reply.send(report);
             }),
             EnvelopeMsg::VerifyMany { items, requires_fresh, reply } => {
@@ -149,7 +149,7 @@ impl Actor for EnvelopeActor {
             }
             EnvelopeMsg::Consume { bytes, reply } => context.spawn_uncancellable(async move {
                 let (report, id) = service.verify_and_consume_nonce(bytes, deadline).await;
-                service.publish_verified(&report, id, true);
+                service.publish_verification_outcome(&report, id, true);
                 reply.send(report);
             }),
             EnvelopeMsg::Find { id, reply } => context.spawn(async move {
@@ -165,7 +165,13 @@ impl Actor for EnvelopeActor {
                 reply.send(service.list_log_page(page).await);
             }),
             EnvelopeMsg::Erase { erasure, reply } => context.spawn_uncancellable(async move {
-                reply.send(service.store.erase(erasure).await.map_err(map_write_error));
+                reply.send(
+                    service
+                        .store
+                        .erase_envelopes_and_rewrite(erasure)
+                        .await
+                        .map_err(map_write_error),
+                );
             }),
             EnvelopeMsg::Checkpoint { reply } => context.spawn(async move {
                 reply.send(service.signed_log_checkpoint(deadline).await);
@@ -197,7 +203,7 @@ impl EnvelopeService {
             // A retry of a stored envelope must sign the same link again.
             let newer =
                 turns.iter().position(|(_, head)| head.id == draft.id).map_or(0, |at| at + 1);
-            let link = ConversationLink::after(conversation, turns.get(newer));
+            let link = ConversationChainLink::for_next_turn(conversation, turns.get(newer));
             (turn, draft.payload["conversation"]) = (Some(link.turn), json!(link));
         }
         let key = match self.key.load_full() {
@@ -207,7 +213,7 @@ impl EnvelopeService {
                 active.map_err(unavailable_error)?.public_key
             }
         };
-        let is_large = estimate_size(&draft.payload, LARGE_BYTES) >= LARGE_BYTES;
+        let is_large = estimate_json_size_bytes(&draft.payload, LARGE_BYTES) >= LARGE_BYTES;
         let unsigned =
             spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
@@ -255,7 +261,7 @@ impl EnvelopeService {
                 return Ok((unsigned.attach_signature(&signed)?, entry));
             }
             key = signed.public_key;
-            unsigned = unsigned.with_key(&key)?;
+            unsigned = unsigned.with_signer_key(&key)?;
         }
         Err(unavailable_error(
             "failed to sign the envelope: the node's signing key changed on every attempt",
@@ -269,7 +275,7 @@ impl EnvelopeService {
         requires_fresh: bool,
     ) -> (VerifyReport, Option<EnvelopeId>) {
         let options = VerifyOptions { requires_fresh, ..VerifyOptions::default() };
-        let (report, verified) = self.verify_offloaded(bytes, options).await;
+        let (report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
         match verified {
             Some(verified) => {
                 let id = verified.id;
@@ -296,7 +302,7 @@ impl EnvelopeService {
         batch::verify_all(items, move |bytes| {
             let (mut report, verified) = verify_and_parse(bytes, now_ms, &options);
             if let Some(verified) = verified {
-                add_provenance(&mut report, &store, &verified);
+                add_provenance_check_to_report(&mut report, &store, &verified);
             }
             report
         })
@@ -318,7 +324,7 @@ impl EnvelopeService {
             }
         };
         let options = VerifyOptions { audiences: Some(readers), ..VerifyOptions::default() };
-        let (mut report, verified) = self.verify_offloaded(bytes, options).await;
+        let (mut report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
         let Some(verified) = verified else { return (report, None) };
         match self.record_nonce(&verified).await {
             Ok(()) => report.record_pass("replay", None),
@@ -353,7 +359,7 @@ impl EnvelopeService {
         let input = Box::new(GateInput {
             content_type: ContentType::Json,
             facts: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
-            ..GateInput::text(content)
+            ..GateInput::from_plain_text(content)
         });
         let profile = GateProfile::PeerMessage;
         let receipt =
@@ -362,14 +368,14 @@ impl EnvelopeService {
                 CallError::Timeout { .. } => (RejectCode::RejectTimeout, error.to_string()),
                 CallError::Down { .. } => internal(error.to_string()),
             })?;
-        if let Some(code) = receipt.code() {
+        if let Some(code) = receipt.rejection_code() {
             return Err((code, receipt.rejection_reason().unwrap_or_default()));
         }
         let warnings = receipt.warnings();
         Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
     }
 
-    async fn verify_offloaded(
+    async fn verify_on_blocking_pool_if_large(
         &self,
         bytes: Bytes,
         options: VerifyOptions,
@@ -414,7 +420,7 @@ impl EnvelopeService {
                 Err((RejectCode::RejectReplay, ReplayError::Replayed.to_string()))
             }
             Err(error) => {
-                self.lock_replay_window().release(&nonce);
+                self.lock_replay_window().release_nonce(&nonce);
                 let code = match error {
                     StoreError::Busy => RejectCode::RejectQuota,
                     _ => RejectCode::RejectInternal,
@@ -440,10 +446,10 @@ impl EnvelopeService {
         }
         let store = Arc::clone(&self.store);
         run_blocking(move || {
-            if is_own && matches!(store.find_envelope_head(verified.id), Ok(None)) {
+            if is_own && matches!(store.find_envelope_summary(verified.id), Ok(None)) {
                 store.record_duplicate_identity(verified.timestamp_ms);
             }
-            add_provenance(&mut report, &store, &verified);
+            add_provenance_check_to_report(&mut report, &store, &verified);
             report
         })
         .await
@@ -452,7 +458,7 @@ impl EnvelopeService {
     async fn find(&self, id: EnvelopeId) -> Result<Option<LoggedEnvelope>, SealError> {
         let find = move |store: &Store| {
             Ok((
-                store.find_envelope_head(id)?,
+                store.find_envelope_summary(id)?,
                 store.find_envelope(id)?,
                 store.envelope_owner(id)?,
                 store.envelope_salt(id)?,
@@ -552,7 +558,7 @@ async fn spawn_blocking_if_large<T: Send + 'static>(
 }
 
 /// Estimates the serialized size of `value` in bytes, stopping at `limit`.
-fn estimate_size(value: &Value, limit: usize) -> usize {
+fn estimate_json_size_bytes(value: &Value, limit: usize) -> usize {
     let mut weight = 0;
     let mut rest = vec![value];
     while let Some(value) = rest.pop() {

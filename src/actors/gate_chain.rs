@@ -19,7 +19,7 @@ use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::adapters::constitution_file::{self, ConstitutionFileError};
 use crate::gate_runner::{GateRunner, is_small_batch};
 use crate::messages::addr::run_unless_cancelled;
-use crate::messages::gate_chain::{GateBatchResult, GateChainMsg, ReloadError};
+use crate::messages::gate_chain::{ConstitutionReloadError, GateBatchResult, GateChainMsg};
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "gate-chain";
@@ -71,7 +71,7 @@ impl Actor for GateChainActor {
             GateChainMsg::Admit { profile, input, mut reply } => {
                 let chain = Arc::clone(chain);
                 context.spawn_uncancellable(async move {
-                    let admit = chain.check_and_penalize(profile, *input);
+                    let admit = chain.run_gates_and_penalize_sender(profile, *input);
                     if let Some(receipt) = run_unless_cancelled(&mut reply, admit).await {
                         reply.send(receipt);
                     }
@@ -88,7 +88,11 @@ impl Actor for GateChainActor {
 
 impl GateChainActor {
     /// Runs the gates on a sender's input and applies the constitution's penalties for failed gates.
-    async fn check_and_penalize(&self, profile: GateProfile, input: GateInput) -> GateCheckReceipt {
+    async fn run_gates_and_penalize_sender(
+        &self,
+        profile: GateProfile,
+        input: GateInput,
+    ) -> GateCheckReceipt {
         let now_ms = (self.now_ms)();
         let sender = input.facts.as_ref().and_then(|facts| facts.sender);
         let sender = sender.map(|key| *key.as_bytes());
@@ -131,14 +135,14 @@ impl GateChainActor {
         )
     }
 
-    async fn reload_constitution(&self) -> Result<Arc<Constitution>, ReloadError> {
-        let path = self.file.as_ref().ok_or(ReloadError::BuiltIn)?;
+    async fn reload_constitution(&self) -> Result<Arc<Constitution>, ConstitutionReloadError> {
+        let path = self.file.as_ref().ok_or(ConstitutionReloadError::BuiltIn)?;
         // Only the read runs on the blocking pool, so that a thread orphaned by a restart cannot activate a stale file.
         let file = path.clone();
         let read = run_blocking(move || constitution_file::read(&file)).await;
         let read = read.map_err(|error| match error {
-            ConstitutionFileError::Read { .. } => ReloadError::File(error.to_string()),
-            ConstitutionFileError::Document(error) => ReloadError::Document(error),
+            ConstitutionFileError::Read { .. } => ConstitutionReloadError::File(error.to_string()),
+            ConstitutionFileError::Document(error) => ConstitutionReloadError::Document(error),
         })?;
         let in_force = self.gates.set_constitution(read, &path.display().to_string())?;
         let (version, digest) = (in_force.version(), in_force.digest());

@@ -10,7 +10,7 @@ use bizra_backends::models::ModelStore;
 use bizra_config::GossipConfig;
 use bizra_domain::inference::request::RequestLimits;
 use bizra_p2p::link::PeerRoutingEntry;
-use bizra_p2p::membership::Membership;
+use bizra_p2p::membership::MembershipWatchSender;
 use bizra_store::Store;
 use members::GossipService;
 use tokio_util::task::AbortOnDropHandle;
@@ -52,7 +52,7 @@ pub struct GossipActor {
     /// Persists the roster (list of federation members).
     pub store: Arc<Store>,
     /// Publishes the network handle and the roster to other actors.
-    pub membership: Membership,
+    pub membership: MembershipWatchSender,
     /// Backend slots of the router, each of which can hold one member that serves models.
     pub peer_slots: Vec<PeerRoutingEntry>,
     /// Backend for the node's own models, which spot-check the answers of other members.
@@ -76,7 +76,7 @@ pub struct GossipActorState {
 impl Drop for GossipActorState {
     fn drop(&mut self) {
         // Members are not monitored until the next incarnation starts, so stop routing to them.
-        self.federation.clear_peer_slots();
+        self.federation.clear_peer_routing_entries();
         self.federation.network.send_replace(None);
         self.federation
             .actor
@@ -91,13 +91,13 @@ impl Actor for GossipActor {
 
     async fn start(&self) -> Result<GossipActorState, ActorError> {
         let federation = Arc::new(GossipService::from_persisted_state(self.clone()).await?);
-        let view = federation.network_view().await;
+        let view = federation.p2p_network_snapshot().await;
         self.events.publish(Event::Federation(FederationEvent::Began {
             mode: view.mode,
             connected: view.is_connected,
             peers: view.peers.len(),
         }));
-        let (reports, answers) = PeerRoutingEntry::subscribe_to_answer_checks(&self.peer_slots);
+        let (reports, answers) = PeerRoutingEntry::subscribe_to_answer_reports(&self.peer_slots);
         let tasks = [
             tokio::spawn(Arc::clone(&federation).run_gossip_loop(reports)),
             tokio::spawn(Arc::clone(&federation).spot_check_peer_answers(answers)),
@@ -114,7 +114,7 @@ impl Actor for GossipActor {
         let (federation, deadline) = (Arc::clone(&state.federation), context.deadline());
         match message {
             GossipMsg::View { reply } => {
-                context.spawn(async move { reply.send(federation.network_view().await) });
+                context.spawn(async move { reply.send(federation.p2p_network_snapshot().await) });
             }
             GossipMsg::Invite { seconds, uses, role, reply } => {
                 context.spawn_uncancellable(async move {

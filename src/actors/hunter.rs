@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_hunter::{Finding, Hunter};
+use bizra_hunter::{AnomalyAlert, Hunter};
 use bizra_os::clock;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 pub use collector::AnomalyDataSources;
@@ -59,17 +59,17 @@ pub struct HunterActorState {
 #[derive(Debug)]
 struct AnomalyDetectionState {
     hunter: Hunter,
-    on_disk: Vec<Finding>,
+    on_disk: Vec<AnomalyAlert>,
     missed_events: u64,
 }
 
 impl AnomalyDetectionState {
     async fn persist_findings_if_changed(&mut self, store: &Store) -> Result<(), StoreError> {
-        if self.on_disk != self.hunter.findings() {
+        if self.on_disk != self.hunter.open_and_past_alerts() {
             let mut batch = KeyValueWriteBatch::default();
-            batch.put(KeyValueTable::Findings, ROW, &self.hunter.findings());
+            batch.put(KeyValueTable::Findings, ROW, &self.hunter.open_and_past_alerts());
             store.write_rows(batch).await?;
-            self.on_disk = self.hunter.findings().to_vec();
+            self.on_disk = self.hunter.open_and_past_alerts().to_vec();
         }
         Ok(())
     }
@@ -83,7 +83,7 @@ impl Actor for HunterActor {
         // Ignore read errors: alerts are needed most when the store is failing.
         let kept =
             self.store.run_blocking(|store| store.read_row(KeyValueTable::Findings, ROW)).await;
-        let on_disk: Vec<Finding> = kept.ok().flatten().unwrap_or_default();
+        let on_disk: Vec<AnomalyAlert> = kept.ok().flatten().unwrap_or_default();
         let hunter = Hunter::new(self.interval_ms, on_disk.clone());
         let hunt =
             Arc::new(Mutex::new(AnomalyDetectionState { hunter, on_disk, missed_events: 0 }));
@@ -109,11 +109,11 @@ impl Actor for HunterActor {
             let mut hunt = hunt.lock().await;
             match message {
                 HunterMsg::Findings { reply } => reply.send(FindingList {
-                    findings: hunt.hunter.findings().to_vec(),
+                    findings: hunt.hunter.open_and_past_alerts().to_vec(),
                     series: hunt.hunter.series_count(),
                     dropped: hunt.hunter.dropped_sample_count() + hunt.missed_events,
                 }),
-                HunterMsg::Why { reply } => reply.send(hunt.hunter.last_incident_symptoms()),
+                HunterMsg::Why { reply } => reply.send(hunt.hunter.last_incident_timeline()),
                 HunterMsg::Silence { id, silenced, reply } => {
                     let finding = hunt.hunter.silence(id, silenced);
                     reply.send(
@@ -140,7 +140,7 @@ impl HunterActor {
     async fn sampling_loop(
         self,
         detection: Arc<Mutex<AnomalyDetectionState>>,
-        webhook_queue: mpsc::Sender<Vec<Finding>>,
+        webhook_queue: mpsc::Sender<Vec<AnomalyAlert>>,
     ) {
         let mut collector = MetricCollector::new(self.sources.clone()).await;
         let mut looks = interval(Duration::from_millis(self.interval_ms));
@@ -163,8 +163,8 @@ impl HunterActor {
         }
     }
 
-    fn log_and_publish_finding(&self, finding: &Finding) {
-        let Finding { id, group, severity, summary, is_closed, .. } = finding.clone();
+    fn log_and_publish_finding(&self, finding: &AnomalyAlert) {
+        let AnomalyAlert { id, group, severity, summary, is_closed, .. } = finding.clone();
         if is_closed {
             info!(actor = NAME, id, "finding resolved");
         } else {
@@ -180,9 +180,9 @@ impl HunterActor {
         }));
     }
 
-    async fn webhook_loop(self, mut alert_batches: mpsc::Receiver<Vec<Finding>>) {
+    async fn webhook_loop(self, mut alert_batches: mpsc::Receiver<Vec<AnomalyAlert>>) {
         while let (Some(findings), Some(webhook)) = (alert_batches.recv().await, &self.webhook) {
-            let line = |it: &Finding| {
+            let line = |it: &AnomalyAlert| {
                 if it.is_closed {
                     format!("Resolved: {}", it.summary)
                 } else {

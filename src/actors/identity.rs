@@ -65,7 +65,9 @@ impl Actor for IdentityActor {
             }
             IdentityMsg::Generate { label, activate, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                spawn_keystore_write(context, reply, move || keystore.generate(label, activate));
+                spawn_keystore_write(context, reply, move || {
+                    keystore.generate_identity(label, activate)
+                });
             }
             IdentityMsg::Activate { id, reply } => {
                 let keystore = Arc::clone(&self.keystore);

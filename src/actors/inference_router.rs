@@ -29,7 +29,7 @@ use bizra_domain::inference::{
     breaker, estimate, retry, route,
 };
 use bizra_domain::ledger::{
-    LOCAL, OWNER, Usage, UsageEstimate, client_data_owner_id, member_account_name,
+    LOCAL, OWNER, UsageCounters, UsageUpperBound, client_data_owner_id, member_account_name,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
@@ -49,10 +49,10 @@ use crate::actors::inference_router::attempt::{AttemptLog, FailoverRunner};
 use crate::actors::inference_router::events::GenerationEndEventGuard;
 use crate::actors::inference_router::listing::BackendModelListCache;
 use crate::actors::inference_router::output::AnswerForOutputGates;
-use crate::actors::inference_router::peer::MemberTimeouts;
+use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::plan::RoutePlan;
 use crate::actors::inference_router::pool::BackendPool;
-use crate::actors::inference_router::proof::{AnswerRoute, EnvelopeInputs, random_bytes};
+use crate::actors::inference_router::proof::{AnswerEnvelopeInputs, AnswerRoute, random_bytes};
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
 use crate::messages::backend::BackendMsg;
@@ -158,7 +158,7 @@ impl BackendAddr {
     }
 
     /// Whether the request, the routing rules and the API key's allow-list `members` all permit this backend.
-    fn is_allowed(
+    fn is_allowed_for_request(
         &self,
         request: &InferenceRequest,
         rules: &RoutingRules,
@@ -190,7 +190,7 @@ impl BackendAddr {
         request: Box<InferenceRequest>,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         until: Deadline,
-        timeouts: MemberTimeouts,
+        timeouts: PeerInferenceTimeouts,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
         match self {
             Self::Actor(addr) => addr.generate(deadline, request, chunks, until).await,
@@ -217,9 +217,9 @@ pub struct RoutingRules {
     /// Maximum number of queued requests per backend.
     pub waiting_max: usize,
     /// Circuit breaker thresholds.
-    pub breaker: breaker::BreakerRules,
+    pub breaker: breaker::CircuitBreakerPolicy,
     /// Retry limits and backoff.
-    pub retry: retry::RetryRules,
+    pub retry: retry::RetryPolicy,
     /// Retry budget, as a percentage of requests.
     pub retry_percent: u32,
     /// Number of retries that the budget can save up for bursts.
@@ -252,7 +252,7 @@ impl RoutingRules {
             members: config.pool.members.clone(),
             member_timeout: Duration::from_millis(config.pool.first_token_ms),
             waiting_max: config.queue.waiting_max,
-            breaker: breaker::BreakerRules {
+            breaker: breaker::CircuitBreakerPolicy {
                 failed_percent: breaker.failed_percent,
                 calls_min: breaker.calls_min,
                 window: Duration::from_secs(breaker.window_seconds),
@@ -260,7 +260,7 @@ impl RoutingRules {
                 open: Duration::from_secs(breaker.open_seconds),
                 open_max: Duration::from_secs(breaker.open_seconds_max),
             },
-            retry: retry::RetryRules {
+            retry: retry::RetryPolicy {
                 retries_max: retry.repeats_max,
                 backoff_base: Duration::from_millis(retry.pause_ms),
                 backoff_max: Duration::from_millis(retry.pause_ms_max),
@@ -304,7 +304,7 @@ pub struct RouterService {
     envelope: Addr<EnvelopeMsg>,
     pool: BackendPool,
     listing: BackendModelListCache,
-    meanings: meaning::MeaningCache,
+    meanings: meaning::ModerationScoreCache,
     meter: InferenceMeter,
     gate_meter: GateMeter,
     redactor: Option<Arc<Redactor>>,
@@ -474,7 +474,14 @@ impl Actor for InferenceRouterActor {
                     };
                     let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
                     events.publish_outcome(&outcome);
-                    let redact = |error| redact_error(error, &request_id, client, &router.accounts);
+                    let redact = |error| {
+                        hide_error_details_from_non_owner(
+                            error,
+                            &request_id,
+                            client,
+                            &router.accounts,
+                        )
+                    };
                     reply.send(outcome.map(Box::new).map_err(redact));
                 });
             }
@@ -483,7 +490,9 @@ impl Actor for InferenceRouterActor {
                 context.spawn_reply(reply, async move {
                     let outcome =
                         router.load_or_unload_model(client, model, keep_alive, deadline).await;
-                    outcome.map_err(|error| redact_error(error, "", client, &router.accounts))
+                    outcome.map_err(|error| {
+                        hide_error_details_from_non_owner(error, "", client, &router.accounts)
+                    })
                 });
             }
             InferenceMsg::Models { reply } => {
@@ -530,7 +539,10 @@ impl RouterService {
             Some(hold) => hold,
             None => job
                 .hold
-                .insert(self.reserve_budget(&mut job.request, job.client, deadline).await?)
+                .insert(
+                    self.reserve_client_token_budget(&mut job.request, job.client, deadline)
+                        .await?,
+                )
                 .clone(),
         };
         let answer = self.generate_sealed_answer(job, &hold, progress, deadline).await;
@@ -548,7 +560,7 @@ impl RouterService {
     }
 
     /// Reserves tokens from the client's budget, and applies its API key's limits to the request.
-    async fn reserve_budget(
+    async fn reserve_client_token_budget(
         &self,
         request: &mut InferenceRequest,
         client: ClientIdentity,
@@ -578,14 +590,17 @@ impl RouterService {
                 *asked = same;
             }
         }
-        let demand = UsageEstimate {
+        let demand = UsageUpperBound {
             model: request.model.as_deref(),
-            input_max: estimate::prompt_tokens_max(request),
+            input_max: estimate::prompt_tokens_upper_bound(request),
             output_max: request.max_tokens,
         };
         let hold = self.accounts.reserve_token_budget(client, demand).await?;
-        request.never_external |=
-            self.accounts.budgets().key_of(client).is_some_and(|key| key.terms.never_external);
+        request.never_external |= self
+            .accounts
+            .budgets()
+            .key_for_client(client)
+            .is_some_and(|key| key.terms.never_external);
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
         let is_owner = self.accounts.budgets().may_read_envelope(hold.client, Some(OWNER));
@@ -597,7 +612,7 @@ impl RouterService {
     }
 
     /// Runs the input gates and plans the route.
-    async fn check_and_plan(
+    async fn run_input_gates_and_plan_route(
         &self,
         request: &mut InferenceRequest,
         hold: &TokenBudgetHold,
@@ -623,8 +638,9 @@ impl RouterService {
             // Also checked separately, since tool results are a prompt injection vector.
             ("tool_results", request.latest_tool_results_text()),
         ];
-        let asked =
-            asked.into_iter().filter_map(|(name, text)| Some((name, GateInput::text(text?))));
+        let asked = asked
+            .into_iter()
+            .filter_map(|(name, text)| Some((name, GateInput::from_plain_text(text?))));
         let (input, has_meaning_gate) = self
             .run_gates(GateProfile::InferenceInput, asked.collect(), "", (request, hold), deadline)
             .await?;
@@ -668,7 +684,7 @@ impl RouterService {
                 // 31 bits, which every server accepts.
                 let seed = u32::from_le_bytes(random_bytes()?) >> 1;
                 log.default_seed = request.is_sampled().then_some(seed.into());
-                none.insert(self.check_and_plan(request, hold, deadline).await?)
+                none.insert(self.run_input_gates_and_plan_route(request, hold, deadline).await?)
             }
         };
         let (tier, generated) = match &mut job.generated {
@@ -692,8 +708,9 @@ impl RouterService {
                             0
                         };
                         if omitted == 0 {
-                            let reason =
-                                self.suggest_models(request, reason, hold.client, step()).await;
+                            let reason = self
+                                .append_model_suggestions(request, reason, hold.client, step())
+                                .await;
                             return Err(InferenceError::Unsupported { field, reason });
                         }
                         log.omitted_images = omitted;
@@ -704,7 +721,8 @@ impl RouterService {
                 }
             }),
         };
-        let (tier, is_degraded) = (*tier, route::is_degraded(request.tier, *tier));
+        let (tier, is_degraded) =
+            (*tier, route::is_served_below_requested_tier(request.tier, *tier));
         let bill = match &mut job.bill {
             Some(bill) => bill,
             none => {
@@ -715,7 +733,7 @@ impl RouterService {
                     duration,
                     ..
                 } = *generated;
-                let usage = Usage::for_request(
+                let usage = UsageCounters::for_request(
                     prompt_tokens,
                     cached_tokens.unwrap_or(0),
                     completion_tokens,
@@ -737,7 +755,7 @@ impl RouterService {
                     );
                 }
                 let bill = hold.create_usage_charge(&log.machine, &generated.model, usage);
-                none.insert(Box::new(bill.for_answer_to(request)))
+                none.insert(Box::new(bill.with_salt_and_conversation(request)))
             }
         };
         bill.clone().charge_on_drop();
@@ -751,7 +769,7 @@ impl RouterService {
         generated.prune_tool_calls(request);
         // With a prefix, only the member that has the whole answer can validate its format.
         if request.prefix.is_none() {
-            generated.check_format(request).map_err(InferenceError::Format)?;
+            generated.check_output_constraints(request).map_err(InferenceError::Format)?;
         }
 
         let judged = match &mut job.judged {
@@ -774,7 +792,7 @@ impl RouterService {
                         deadline,
                     )
                     .await;
-                let inputs = EnvelopeInputs {
+                let inputs = AnswerEnvelopeInputs {
                     request_id,
                     id: *envelope_id,
                     request,
@@ -784,7 +802,11 @@ impl RouterService {
                 let (output, _) = match judged {
                     Err(InferenceError::Refused { code, mut reason, receipt }) => {
                         if let Some(id) = self
-                            .create_refusal_envelope(inputs.refusal_draft(&receipt), bill, step())
+                            .create_refusal_envelope(
+                                inputs.refusal_envelope_draft(&receipt),
+                                bill,
+                                step(),
+                            )
                             .await
                         {
                             reason = format!("{reason}. The refusal is recorded in {id}");
@@ -800,15 +822,16 @@ impl RouterService {
                     attempts: &log.done,
                     parts: log.transcript.segments(),
                 };
-                let draft =
-                    Box::new(inputs.answer_draft(&route, planned.input.iter().chain(&output))?);
+                let draft = Box::new(
+                    inputs.answer_envelope_draft(&route, planned.input.iter().chain(&output))?,
+                );
                 none.insert(GateApprovedAnswer { draft, output })
             }
         };
         if let Some(progress) = &progress
             && let Ok(room) = progress.reserve().await
         {
-            let held = log.leak_guard.finish();
+            let held = log.leak_guard.take_remaining_unscanned();
             if !held.is_empty() {
                 room.send(GenerationProgress::Chunk(AnswerChunk::Text(held)));
             }
@@ -858,7 +881,7 @@ impl RouterService {
     }
 
     /// Appends to `reason` the models that could serve the request, if there are any.
-    async fn suggest_models(
+    async fn append_model_suggestions(
         &self,
         request: &InferenceRequest,
         reason: String,
@@ -927,7 +950,7 @@ impl RouterService {
         };
         let reason = refusal.rejection_reason().unwrap_or_else(|| "no gate gave a verdict".into());
         Err(InferenceError::Refused {
-            code: refusal.code().unwrap_or(RejectCode::RejectInternal),
+            code: refusal.rejection_code().unwrap_or(RejectCode::RejectInternal),
             reason: format!("the gates refused {content}: {reason}.{advice} {REFUSAL_ADVICE}"),
             receipt: Box::new(refusal.to_json()),
         })
@@ -943,7 +966,7 @@ const DISCARD_ADVICE: &str = " Discard the text streamed so far: it is not signe
 
 /// Removes the node's addresses and paths from errors for API key holders and members, and logs the full error for the
 /// owner.
-fn redact_error(
+fn hide_error_details_from_non_owner(
     error: InferenceError,
     request_id: &str,
     client: ClientIdentity,
@@ -952,7 +975,8 @@ fn redact_error(
     if !client.is_api_key_or_member() {
         return error;
     }
-    let redacted = error.clone().redacted(accounts.allowed_models(client).as_deref());
+    let redacted =
+        error.clone().without_internal_details(accounts.allowed_models(client).as_deref());
     if redacted != error {
         warn!(actor = NAME, request_id, %error, "request failed");
     }

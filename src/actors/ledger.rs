@@ -7,11 +7,11 @@ use std::sync::Arc;
 
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
-    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER, RETENTION_DAYS, SUPPLY, StoredApiKey, Usage,
-    UsageReceipt, day_number, member_account_name,
+    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER, RETENTION_DAYS, SUPPLY, StoredApiKey,
+    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
 };
 use bizra_os::clock;
-use bizra_p2p::membership::{Membership, MembershipSnapshot};
+use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::ledger::{
-    CreatedKey, KeyStatus, LedgerError, LedgerMsg, MemberBalance, UsageLine, UsageReport,
+    ApiKeyStatus, CreatedApiKey, LedgerError, LedgerMsg, MemberBalance, UsageReport, UsageReportRow,
 };
 use crate::metrics::LedgerMeter;
 
@@ -35,7 +35,7 @@ pub struct LedgerActor {
     /// Persists the keys and the usage ledger.
     pub store: Arc<Store>,
     /// Provides the names of federation members.
-    pub membership: Membership,
+    pub membership: MembershipWatchSender,
     /// Usage metrics per API key or member.
     pub meter: LedgerMeter,
     /// Serializes changes to API keys, also across actor restarts, so that disk and memory stay consistent.
@@ -65,20 +65,20 @@ impl Actor for LedgerActor {
         match message {
             LedgerMsg::CreateKey { name, terms, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.create_key(name, terms).await)
+                    reply.send(ledger.generate_and_persist_api_key(name, terms).await)
                 })
             }
             LedgerMsg::ChangeKey { name, terms, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.update_key(&name, |key| key.terms = terms).await)
+                    reply.send(ledger.update_api_key(&name, |key| key.terms = terms).await)
                 })
             }
             LedgerMsg::ConfirmKey { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(ledger.update_key(&name, |key| key.is_suspended = false).await)
+                reply.send(ledger.update_api_key(&name, |key| key.is_suspended = false).await)
             }),
-            LedgerMsg::RevokeKey { name, reply } => {
-                context.spawn_uncancellable(async move { reply.send(ledger.revoke(&name).await) })
-            }
+            LedgerMsg::RevokeKey { name, reply } => context.spawn_uncancellable(async move {
+                reply.send(ledger.revoke_api_key_by_name(&name).await)
+            }),
             LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
                 let keys: Vec<_> = ledger.accounts.budgets().keys().cloned().collect();
                 keys.into_iter().map(|key| ledger.accounts.key_status(key)).collect()
@@ -101,38 +101,38 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
-    async fn create_key(
+    async fn generate_and_persist_api_key(
         &self,
         name: String,
         limits: ApiKeyLimits,
-    ) -> Result<CreatedKey, LedgerError> {
+    ) -> Result<CreatedApiKey, LedgerError> {
         let mut drawn = [0; 24];
         getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
         let _changing = self.write_lock.lock().await;
         let key = self
-            .persist_key(StoredApiKey {
+            .persist_api_key(StoredApiKey {
                 name,
                 digest: domain_separated_digest(secret.as_bytes()),
                 terms: limits,
                 is_suspended: false,
             })
             .await?;
-        Ok(CreatedKey { secret: key.terms.member.is_none().then_some(secret), key })
+        Ok(CreatedApiKey { secret: key.terms.member.is_none().then_some(secret), key })
     }
 
-    async fn update_key(
+    async fn update_api_key(
         &self,
         name: &str,
         edit: impl FnOnce(&mut StoredApiKey),
-    ) -> Result<KeyStatus, LedgerError> {
+    ) -> Result<ApiKeyStatus, LedgerError> {
         let _changing = self.write_lock.lock().await;
         let mut key = self.accounts.budgets().key(name)?.clone();
         edit(&mut key);
-        self.persist_key(key).await
+        self.persist_api_key(key).await
     }
 
-    async fn persist_key(&self, key: StoredApiKey) -> Result<KeyStatus, LedgerError> {
+    async fn persist_api_key(&self, key: StoredApiKey) -> Result<ApiKeyStatus, LedgerError> {
         self.accounts.budgets().validate_key(&key)?;
         let mut batch = KeyValueWriteBatch::default();
         batch.put(KeyValueTable::Keys, &key.name, &key);
@@ -141,22 +141,25 @@ impl LedgerActor {
         Ok(self.accounts.key_status(key))
     }
 
-    async fn revoke(&self, name: &str) -> Result<KeyStatus, LedgerError> {
+    async fn revoke_api_key_by_name(&self, name: &str) -> Result<ApiKeyStatus, LedgerError> {
         let _changing = self.write_lock.lock().await;
         let key = self.accounts.budgets().key(name)?.clone();
-        self.store.revoke_key(&key).await.map_err(ledger_unavailable_error)?;
+        self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
         self.accounts.budgets().remove(&key);
         self.meter.remove_account(&key.ledger_account());
         Ok(self.accounts.key_status(key))
     }
 
     fn members(&self) -> Vec<Validator> {
-        self.membership.borrow().iter().flat_map(MembershipSnapshot::members).collect()
+        self.membership.borrow().iter().flat_map(MembershipSnapshot::member_validators).collect()
     }
 
     fn usage(&self, days: u32) -> Result<UsageReport, StoreError> {
-        let (mut sums, mut total) = (BTreeMap::<_, Usage>::new(), Usage::default());
-        for day in (1..=day_number(clock::now_ms())).rev().take(days.min(RETENTION_DAYS) as usize) {
+        let (mut sums, mut total) = (BTreeMap::<_, UsageCounters>::new(), UsageCounters::default());
+        for day in (1..=utc_days_since_epoch(clock::now_ms()))
+            .rev()
+            .take(days.min(RETENTION_DAYS) as usize)
+        {
             for LedgerEntry { account, machine, model, usage, .. } in
                 self.store.usage_totals(day)?
             {
@@ -169,7 +172,7 @@ impl LedgerActor {
         let name = |it: Validator| (member_account_name(it.key.node_id()), format!("{MEMBER}{it}"));
         let names: BTreeMap<_, _> = self.members().into_iter().map(name).collect();
         let named = |account: String| names.get(&account).cloned().unwrap_or(account);
-        let line = |((account, machine, model), usage)| UsageLine {
+        let line = |((account, machine, model), usage)| UsageReportRow {
             account: named(account),
             machine: named(machine),
             model,
@@ -177,7 +180,7 @@ impl LedgerActor {
         };
         Ok(UsageReport {
             usage: sums.into_iter().map(line).collect(),
-            balanced: total == Usage::default(),
+            balanced: total == UsageCounters::default(),
         })
     }
 

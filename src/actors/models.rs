@@ -14,9 +14,9 @@ use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{ModelStore, ModelStoreError, StopFlag, load_catalogue};
 use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_domain::model_store::index::IndexError;
+use bizra_domain::model_store::index::ModelIndexError;
 use bizra_domain::model_store::listing::{
-    ModelIntegrityReport, ModelStoreListing, ModelsError, RemovedModel,
+    ModelIntegrityReport, ModelStoreListing, ModelStoreOperationError, RemovedModel,
 };
 use bizra_domain::model_store::pulls::{
     NewOrExistingPull, PullInfo, PullState, PullTracker, RUNNING_MAX,
@@ -60,14 +60,14 @@ impl Drop for ModelsActorState {
 }
 
 /// Federation member to copy from, for each running model download, by pull id.
-type PullSources = BTreeMap<String, String>;
+type SourcePeerByPullId = BTreeMap<String, String>;
 
 /// Running model downloads, which are aborted when the actor restarts.
 #[derive(Debug)]
 struct PullTasks {
     /// Progress of all downloads. Survives actor restarts, like `sources`: clients poll a pull by its id for hours.
     pulls: Arc<Mutex<PullTracker>>,
-    sources: Arc<Mutex<PullSources>>,
+    sources: Arc<Mutex<SourcePeerByPullId>>,
     tasks: Mutex<BTreeMap<String, AbortHandle>>,
     slots: Semaphore,
     ended: CancellationToken,
@@ -114,8 +114,8 @@ impl ModelsActor {
         &self,
         name: ModelName,
         source_peer: Option<String>,
-    ) -> Result<PullInfo, ModelsError> {
-        let hub = self.hub.clone().map_err(ModelsError::Failed)?;
+    ) -> Result<PullInfo, ModelStoreOperationError> {
+        let hub = self.hub.clone().map_err(ModelStoreOperationError::Failed)?;
         let entry = self.catalogue.find(&name);
         // Resolve names that only this machine or a member can know up front, so that a wrong name fails immediately.
         let plan = match &source_peer {
@@ -152,7 +152,7 @@ impl ModelsActor {
         tasks.insert(id, tokio::spawn(ended.run_until_cancelled_owned(work)).abort_handle());
     }
 
-    fn cancel(&self, id: &str) -> Result<PullInfo, ModelsError> {
+    fn cancel_model_pull(&self, id: &str) -> Result<PullInfo, ModelStoreOperationError> {
         let now = clock::now_unsigned_ms();
         let ended = self.work.pulls().finish_pull(id, PullState::Cancelled, None, now);
         if let Some(info) = ended {
@@ -165,13 +165,13 @@ impl ModelsActor {
         self.find_pull(id)
     }
 
-    fn find_pull(&self, id: &str) -> Result<PullInfo, ModelsError> {
+    fn find_pull(&self, id: &str) -> Result<PullInfo, ModelStoreOperationError> {
         let id: String = id.chars().take(64).collect();
         let found = self.work.pulls().find(&id);
-        found.ok_or_else(|| ModelsError::Unknown(format!("pull not found: {id:?}")))
+        found.ok_or_else(|| ModelStoreOperationError::Unknown(format!("pull not found: {id:?}")))
     }
 
-    fn list(&self) -> Result<ModelStoreListing, ModelsError> {
+    fn list(&self) -> Result<ModelStoreListing, ModelStoreOperationError> {
         Ok(ModelStoreListing {
             models: self.store.list(&self.catalogue).map_err(to_models_error)?,
             free_bytes: self.store.free_bytes(),
@@ -179,11 +179,11 @@ impl ModelsActor {
         })
     }
 
-    fn verify(
+    fn verify_model_integrity(
         &self,
         name: Option<&ModelName>,
         stop: &StopFlag,
-    ) -> Result<Vec<ModelIntegrityReport>, ModelsError> {
+    ) -> Result<Vec<ModelIntegrityReport>, ModelStoreOperationError> {
         let verified = self.store.verify(name, stop, &|_| {}).map_err(to_models_error)?;
         for found in &verified {
             self.work.events.publish(Event::Model(ModelEvent::Verified(found.clone())));
@@ -191,7 +191,11 @@ impl ModelsActor {
         Ok(verified)
     }
 
-    fn remove(&self, name: &ModelName, is_forced: bool) -> Result<RemovedModel, ModelsError> {
+    fn remove(
+        &self,
+        name: &ModelName,
+        is_forced: bool,
+    ) -> Result<RemovedModel, ModelStoreOperationError> {
         let removed =
             self.store.remove(name, &self.catalogue, is_forced).map_err(to_models_error)?;
         info!(model = %name, bytes_freed = removed.bytes_freed, "model removed");
@@ -222,7 +226,7 @@ impl PullTasks {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_source_peers(&self) -> MutexGuard<'_, PullSources> {
+    fn lock_source_peers(&self) -> MutexGuard<'_, SourcePeerByPullId> {
         self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -306,33 +310,35 @@ impl Drop for FailPullOnDrop {
 }
 
 /// Maps a model store error to the error that callers see.
-fn to_models_error(error: ModelStoreError) -> ModelsError {
+fn to_models_error(error: ModelStoreError) -> ModelStoreOperationError {
     let text = error.to_string();
     match error {
-        ModelStoreError::NotFound { .. } | ModelStoreError::Peer(_) => ModelsError::Unknown(text),
+        ModelStoreError::NotFound { .. } | ModelStoreError::Peer(_) => {
+            ModelStoreOperationError::Unknown(text)
+        }
         ModelStoreError::InUse(_)
         | ModelStoreError::DownloadInProgress(_)
-        | ModelStoreError::Index(IndexError::Taken { .. } | IndexError::Full) => {
-            ModelsError::Conflict(text)
+        | ModelStoreError::Index(ModelIndexError::Taken { .. } | ModelIndexError::Full) => {
+            ModelStoreOperationError::Conflict(text)
         }
-        ModelStoreError::DiskFull(_) => ModelsError::DiskFull(text),
-        ModelStoreError::Cancelled => ModelsError::Cancelled,
-        _ => ModelsError::Failed(text),
+        ModelStoreError::DiskFull(_) => ModelStoreOperationError::DiskFull(text),
+        ModelStoreError::Cancelled => ModelStoreOperationError::Cancelled,
+        _ => ModelStoreOperationError::Failed(text),
     }
 }
 
 /// Runs blocking `work` and replies with its result. Sets its stop flag on cancellation or at the deadline.
-async fn reply_blocking<T: Send + 'static>(
-    mut reply: Reply<Result<T, ModelsError>>,
+async fn run_blocking_and_reply<T: Send + 'static>(
+    mut reply: Reply<Result<T, ModelStoreOperationError>>,
     deadline: Deadline,
-    work: impl FnOnce(&StopFlag) -> Result<T, ModelsError> + Send + 'static,
+    work: impl FnOnce(&StopFlag) -> Result<T, ModelStoreOperationError> + Send + 'static,
 ) {
     let stop = StopFlag::default();
     let _guard = stop.drop_guard();
     let working = async move {
         let working = run_blocking(move || work(&stop));
         let in_time = tokio::time::timeout_at(deadline.instant(), working).await;
-        in_time.unwrap_or(Err(ModelsError::Cancelled))
+        in_time.unwrap_or(Err(ModelStoreOperationError::Cancelled))
     };
     if let Some(done) = run_unless_cancelled(&mut reply, working).await {
         reply.send(done);
@@ -369,20 +375,20 @@ impl Actor for ModelsActor {
         let (this, deadline) = (state.0.clone(), context.deadline());
         match message {
             ModelsMsg::List { reply } => {
-                context.spawn(reply_blocking(reply, deadline, move |_| this.list()))
+                context.spawn(run_blocking_and_reply(reply, deadline, move |_| this.list()))
             }
             ModelsMsg::Pull { name, from, reply } => {
                 context.spawn_reply(reply, async move { this.start_pull(name, from).await })
             }
             ModelsMsg::Find { id, reply } => reply.send(this.find_pull(&id)),
-            ModelsMsg::Cancel { id, reply } => reply.send(this.cancel(&id)),
+            ModelsMsg::Cancel { id, reply } => reply.send(this.cancel_model_pull(&id)),
             ModelsMsg::Verify { name, reply } => {
-                context.spawn(reply_blocking(reply, deadline, move |stop| {
-                    this.verify(name.as_ref(), stop)
+                context.spawn(run_blocking_and_reply(reply, deadline, move |stop| {
+                    this.verify_model_integrity(name.as_ref(), stop)
                 }));
             }
             ModelsMsg::Remove { name, is_forced, reply } => {
-                context.spawn_uncancellable(reply_blocking(reply, deadline, move |_| {
+                context.spawn_uncancellable(run_blocking_and_reply(reply, deadline, move |_| {
                     this.remove(&name, is_forced)
                 }));
             }
@@ -399,7 +405,7 @@ impl Actor for ModelsActor {
         if is_supervisor_requested {
             let open: Vec<String> = this.work.lock_abort_handles().keys().cloned().collect();
             for id in open {
-                let _ = this.cancel(&id);
+                let _ = this.cancel_model_pull(&id);
             }
         }
     }

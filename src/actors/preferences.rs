@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use bizra_domain::preference::render::render;
+use bizra_domain::preference::render::render_preferences_prompt;
 use bizra_domain::preference::{
     ForgetScope, PAGE_MAX, PreferenceLimits, PreferenceObservationResult, PreferenceProfile,
     PreferenceProfileChange, PreferenceSubjectId, RenderedPreferences, ValidatedPreference,
@@ -143,8 +143,8 @@ impl PreferencesActor {
         &self,
         subject: PreferenceSubjectId,
     ) -> Result<RenderedPreferences, PreferencesError> {
-        let rendered = render(&self.load_profile(subject).await?);
-        self.meter.record_prompt_inclusion(rendered.included.len(), rendered.left_out);
+        let rendered = render_preferences_prompt(&self.load_profile(subject).await?);
+        self.meter.record_included_and_omitted_counts(rendered.included.len(), rendered.left_out);
         Ok(rendered)
     }
 

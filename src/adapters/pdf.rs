@@ -22,7 +22,7 @@ const CACHED_MAX: usize = 128;
 const PROCESSES_MAX: usize = 2;
 
 /// Extracted text of a PDF, or the reason why extraction failed.
-pub type PdfText = Result<Arc<str>, &'static str>;
+pub type PdfExtractionResult = Result<Arc<str>, &'static str>;
 
 /// Extracts text from PDFs, and caches the latest results by content.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub struct PdfReader {
     /// Single-permit semaphore of each client with a running or queued extraction.
     client_permits: Mutex<HashMap<ClientIdentity, Weak<Semaphore>>>,
     /// Extraction results by PDF digest, least recently used first.
-    cache: Mutex<VecDeque<(Digest, PdfText)>>,
+    cache: Mutex<VecDeque<(Digest, PdfExtractionResult)>>,
 }
 
 impl Default for PdfReader {
@@ -54,16 +54,16 @@ impl PdfReader {
         pdf: &[u8],
         client: ClientIdentity,
         deadline: Instant,
-    ) -> PdfText {
+    ) -> PdfExtractionResult {
         let key = domain_separated_digest(pdf);
-        if let Some(text) = self.cached(key) {
+        if let Some(text) = self.cached_extraction(key) {
             return text;
         }
         let read = async {
             let turn = self.client_semaphore(client);
             let _permits = (turn.acquire().await, self.permits.acquire().await);
             // Another request may have extracted the same file in the meantime.
-            if let Some(text) = self.cached(key) {
+            if let Some(text) = self.cached_extraction(key) {
                 return text;
             }
             // Not cached, since the next try may succeed.
@@ -90,7 +90,7 @@ impl PdfReader {
         turn
     }
 
-    fn cached(&self, key: Digest) -> Option<PdfText> {
+    fn cached_extraction(&self, key: Digest) -> Option<PdfExtractionResult> {
         let mut cache = self.cache();
         let entry =
             cache.iter().position(|it| it.0 == key).and_then(|index| cache.remove(index))?;
@@ -98,12 +98,12 @@ impl PdfReader {
         Some(entry.1)
     }
 
-    fn cache(&self) -> MutexGuard<'_, VecDeque<(Digest, PdfText)>> {
+    fn cache(&self) -> MutexGuard<'_, VecDeque<(Digest, PdfExtractionResult)>> {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn extract_in_child_process(pdf: &[u8]) -> std::io::Result<PdfText> {
+async fn extract_in_child_process(pdf: &[u8]) -> std::io::Result<PdfExtractionResult> {
     let mut command = Command::from(pdf_text_command().map_err(std::io::Error::other)?);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
     let (mut child, mut bytes) = (command.spawn()?, Vec::new());

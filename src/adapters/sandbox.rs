@@ -11,9 +11,9 @@ use std::time::{Duration, SystemTime};
 use bizra_agents::agent::AgentError;
 use bizra_agents::protocol::{
     CompileResult, EXIT_USAGE, SandboxChannel, SandboxToHostMessage, VERSION, decode, encode,
-    send_channel,
+    send_channel_socket,
 };
-use bizra_agents::turn::{AgentHost, AgentTurnInput, CODE_BYTES_MAX, TurnOutcome};
+use bizra_agents::turn::{AgentHost, AgentInvocationInput, AgentInvocationOutcome, CODE_BYTES_MAX};
 use bizra_os::{clock, program};
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -41,14 +41,14 @@ const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 const STDERR_BYTES_MAX: u64 = 300;
 
 /// Path and modification time of a file, for detecting that it changed.
-type FileVersion = (PathBuf, SystemTime);
+type PathAndModifiedTime = (PathBuf, SystemTime);
 
 /// Locates the `bizra-sandbox` binary and checks that its protocol version matches.
 #[derive(Debug)]
 pub struct SandboxBinaryLocator {
     configured: Option<PathBuf>,
     /// Binary that was last test-run, and the error message if it did not work.
-    probed: Mutex<Option<(FileVersion, Option<String>)>>,
+    probed: Mutex<Option<(PathAndModifiedTime, Option<String>)>>,
 }
 
 impl SandboxBinaryLocator {
@@ -196,9 +196,9 @@ impl Sandbox {
     /// if it or the node ran out of threads or descriptors.
     pub async fn run(
         &self,
-        turn: &AgentTurnInput,
+        turn: &AgentInvocationInput,
         host: &dyn AgentHost,
-    ) -> Result<TurnOutcome, AgentError> {
+    ) -> Result<AgentInvocationOutcome, AgentError> {
         let run = async |mut channel: SandboxChannel| {
             channel.send(encode(turn)?).await?;
             let mut frame = channel.receive().await?;
@@ -239,7 +239,9 @@ impl Sandbox {
             .map_err(|error| AgentError::Unavailable(error.to_string()))?;
         let control = &self.shared.control;
         let exchange = async {
-            control.async_io(Interest::WRITABLE, || send_channel(control.as_fd(), &theirs)).await?;
+            control
+                .async_io(Interest::WRITABLE, || send_channel_socket(control.as_fd(), &theirs))
+                .await?;
             // Otherwise the channel would stay open when the process dies.
             drop(theirs);
             run_exchange(channel).await

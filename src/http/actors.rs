@@ -15,7 +15,7 @@ use crate::http::body::OptionalBody;
 use crate::http::error::ApiError;
 use crate::http::openapi::forms::{ActorStateName, EpochMs, FaultName};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::supervisor::{ActorFailure, ActorInfo, Fault, HandledMessageTotals};
+use crate::messages::supervisor::{ActorFailure, ActorInfo, HandledMessageTotals, InjectableFault};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -39,7 +39,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 #[schema(as = ActorTree)]
 pub(super) struct ActorTree {
     /// Top-level actors (children of the root supervisor), in start order.
-    actors: Vec<ActorNode>,
+    actors: Vec<ActorTreeEntry>,
 }
 
 /// An actor in the supervision tree.
@@ -62,7 +62,7 @@ pub(super) struct ActorTree {
     "processes": [],
     "pid": null,
 })))]
-pub(super) struct ActorNode {
+pub(super) struct ActorTreeEntry {
     /// Actor name.
     name: String,
     /// Lifecycle state.
@@ -94,13 +94,13 @@ pub(super) struct ActorNode {
     failures: Vec<LastFailure>,
     /// Supervised actors, in start order.
     #[schema(no_recursion)]
-    children: Vec<ActorNode>,
+    children: Vec<ActorTreeEntry>,
     /// Number of pending calls to this actor, by calling actor.
     callers: BTreeMap<String, usize>,
     /// Child processes (inference engines, sandboxes) and WebAssembly agents that the actor owns, each named
     /// `ACTOR:NAME`. An engine that has exited is `stopped` until the next request for its model.
     #[schema(no_recursion)]
-    processes: Vec<ActorNode>,
+    processes: Vec<ActorTreeEntry>,
     /// OS process id, if this is a running engine or sandbox.
     #[schema(required)]
     pid: Option<u32>,
@@ -141,7 +141,7 @@ pub(super) struct LastFailure {
     at_ms: u64,
 }
 
-impl From<ActorInfo> for ActorNode {
+impl From<ActorInfo> for ActorTreeEntry {
     fn from(info: ActorInfo) -> Self {
         Self {
             name: info.name.to_string(),
@@ -191,7 +191,7 @@ pub(super) async fn list(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<ActorTree>, ApiError> {
     let tree = app.handles.supervisor.tree(deadline).await?;
-    Ok(Json(ActorTree { actors: tree.into_iter().map(ActorNode::from).collect() }))
+    Ok(Json(ActorTree { actors: tree.into_iter().map(ActorTreeEntry::from).collect() }))
 }
 
 /// The fault to inject into an actor.
@@ -248,13 +248,14 @@ pub(super) async fn inject_fault(
     Ok(Json(InjectFaultResponse { actor: name, kind: fault.as_str() }))
 }
 
-fn parse_fault(kind: Option<&str>, may_inject_faults: bool) -> Result<Fault, ApiError> {
-    let fault = kind.map_or(Some(Fault::Error), Fault::from_name).ok_or_else(|| {
-        let known = Fault::ALL.map(Fault::as_str).join(", ");
-        ApiError::bad_request("UNKNOWN_FAULT", format!("kind must be one of: {known}"))
-            .with_details("$.kind")
-    })?;
-    if fault == Fault::Error || may_inject_faults {
+fn parse_fault(kind: Option<&str>, may_inject_faults: bool) -> Result<InjectableFault, ApiError> {
+    let fault =
+        kind.map_or(Some(InjectableFault::Error), InjectableFault::from_name).ok_or_else(|| {
+            let known = InjectableFault::ALL.map(InjectableFault::as_str).join(", ");
+            ApiError::bad_request("UNKNOWN_FAULT", format!("kind must be one of: {known}"))
+                .with_details("$.kind")
+        })?;
+    if fault == InjectableFault::Error || may_inject_faults {
         return Ok(fault);
     }
     Err(fault_injection_disabled_error())
@@ -275,8 +276,8 @@ mod tests {
 
     #[test]
     fn a_fault_is_an_error_unless_fault_injection_is_allowed() {
-        assert_eq!(parse_fault(None, false).unwrap(), Fault::Error);
-        assert_eq!(parse_fault(Some("error"), false).unwrap(), Fault::Error);
+        assert_eq!(parse_fault(None, false).unwrap(), InjectableFault::Error);
+        assert_eq!(parse_fault(Some("error"), false).unwrap(), InjectableFault::Error);
         for kind in ["panic", "stop", "kill", "freeze"] {
             assert_eq!(parse_fault(Some(kind), false).unwrap_err().code(), "CHAOS_DISABLED");
             assert_eq!(parse_fault(Some(kind), true).unwrap().as_str(), kind);

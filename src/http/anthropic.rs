@@ -2,11 +2,11 @@
 
 use axum::Json;
 use axum::response::Response;
-use bizra_domain::inference::anthropic::{AnthropicOptions, CacheBreakpoint};
-use bizra_domain::inference::conversation::{ChatTurn, Role};
+use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
+use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::estimate;
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use hyper::HeaderMap;
@@ -21,11 +21,12 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder, sse_event,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
+    sse_event,
 };
 use crate::http::history::{
-    HistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction, take_string,
-    trailing_user_message_index,
+    ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
+    take_string, trailing_user_message_index,
 };
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionResponseFields;
@@ -217,7 +218,7 @@ pub(super) async fn count_tokens(
     let request =
         parse_request(body, &headers, &documents)?.0.raw.validate(&generation.app.limits.prompts);
     let request = request.map_err(|error| to_anthropic_error_path(error.into()))?;
-    Ok(Json(TokenCount { input_tokens: estimate::prompt_tokens(&request) }))
+    Ok(Json(TokenCount { input_tokens: estimate::estimate_prompt_tokens(&request) }))
 }
 
 /// Type prefixes of Anthropic-defined client tools. They have no schema, because Anthropic's models are trained on
@@ -236,20 +237,20 @@ pub(super) fn parse_request(
     body: Value,
     headers: &HeaderMap,
     documents: &ExtractedPdfTexts,
-) -> Result<(ParsedRequest, bool), ApiError> {
+) -> Result<(ParsedGenerationRequest, bool), ApiError> {
     let elsewhere = ["tools", "tool_choice", "stop_sequences", "thinking"];
     let how = GenerationParameters::from_request_body(&body, &elsewhere)?;
     let request: MessagesRequest = deserialize_value(&body)?;
     let betas: Vec<_> =
         headers.get_all("anthropic-beta").iter().filter_map(|it| it.to_str().ok()).collect();
-    let mut options = AnthropicOptions {
+    let mut options = AnthropicRequestOptions {
         betas: Some(betas.join(",")).filter(|it| !it.is_empty()),
         thinking: request.thinking.clone(),
         effort: request.output_config["effort"].clone(),
         cache_control: body["cache_control"].clone(),
         system_breakpoint: last_cache_breakpoint(&body["system"]),
         tools_breakpoint: last_cache_breakpoint(&body["tools"]),
-        ..AnthropicOptions::default()
+        ..AnthropicRequestOptions::default()
     };
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in request.tools.into_iter().flatten().enumerate() {
@@ -267,16 +268,16 @@ pub(super) fn parse_request(
             None => server_tools.push((format!("tools[{index}]"), r#type.unwrap_or_default())),
         }
     }
-    let mut history = HistoryBuilder::new(documents, &tools);
+    let mut history = ChatHistoryBuilder::new(documents, &tools);
     if !request.system.is_null() {
         let system = history
             .parse_content(request.system, "system", MessageContentOrigin::Earlier(Role::System))?
-            .into_turn(Role::System);
+            .into_chat_turn(Role::System);
         let rest = system
             .text()
             .strip_prefix(BILLING_HEADER)
             .map(|it| it.split_once('\n').unwrap_or_default().1);
-        history.push(rest.map(ChatTurn::system).unwrap_or(system));
+        history.push(rest.map(ChatMessage::system).unwrap_or(system));
     }
     // Claude Code appends the next input to a rejected message, so that message would be rejected forever.
     let new_input = trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str()))
@@ -322,7 +323,7 @@ pub(super) fn parse_request(
     let older = Some(request.output_format).filter(|format| !format.is_null());
     let mut format = older.unwrap_or_else(|| output["format"].clone());
     let format = match format["type"].as_str() {
-        Some("json_schema") => Some(AnswerFormat::JsonSchema(format["schema"].take())),
+        Some("json_schema") => Some(StructuredOutputFormat::JsonSchema(format["schema"].take())),
         None if format.is_null() => None,
         _ => {
             let error = "format type must be json_schema";
@@ -342,9 +343,9 @@ pub(super) fn parse_request(
     let has_thoughts =
         request.thinking["type"] == "enabled" || request.thinking["type"] == "adaptive";
     Ok((
-        ParsedRequest {
+        ParsedGenerationRequest {
             substitutions,
-            ..ParsedRequest::with_compat_defaults(raw, request.model, request.stream)
+            ..ParsedGenerationRequest::with_compat_defaults(raw, request.model, request.stream)
         },
         has_thoughts,
     ))
@@ -380,7 +381,7 @@ fn backend_signed_thinking_blocks(blocks: &Value) -> Vec<Value> {
 
 /// Appends a message to the conversation. Each tool result becomes a separate message.
 fn add_message(
-    history: &mut HistoryBuilder<'_>,
+    history: &mut ChatHistoryBuilder<'_>,
     message: AnthropicMessage,
     json_path: &str,
     is_new_input: bool,
@@ -397,7 +398,7 @@ fn add_message(
     let Value::Array(blocks) = message.content else {
         let content =
             history.parse_content(message.content, &format!("{json_path}.content"), source)?;
-        history.push(content.into_turn(role));
+        history.push(content.into_chat_turn(role));
         return Ok(());
     };
     let (mut content, mut calls, mut reasoning, mut has_results) =
@@ -433,12 +434,15 @@ fn add_message(
                 history.push_tool_result(take_string(&mut block, "tool_use_id", &place)?, result);
                 has_results = true;
             }
-            _ => history.append_part(&mut content, block, &place, source)?,
+            _ => history.append_part_or_placeholder(&mut content, block, &place, source)?,
         }
     }
     if !(has_results && content.is_empty()) {
         history.push(
-            content.into_turn(role).with_tool_calls(calls).with_reasoning(reasoning.join("\n\n")),
+            content
+                .into_chat_turn(role)
+                .with_tool_calls(calls)
+                .with_reasoning(reasoning.join("\n\n")),
         );
     }
     Ok(())
@@ -543,7 +547,7 @@ fn token_usage_json(parts: &CompletionResponseFields) -> Value {
 }
 
 impl ResponseEncoder for AnthropicEncoder {
-    fn encode(&mut self, mut finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, mut finished: AnswerWithRequestChanges) -> JsonText {
         let signed = std::mem::take(&mut finished.answer.generated.reasoning_blocks);
         self.id = format!("msg_{}", finished.answer.envelope.head.id.to_hex());
         let parts = CompletionResponseFields::from(finished);
@@ -607,7 +611,7 @@ impl ResponseEncoder for AnthropicEncoder {
         self.encode_delta("text", begun, json!({ "type": "text_delta", "text": text }))
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         let parts = CompletionResponseFields::from(finished);
         let (usage, stop) = (token_usage_json(&parts), stop_reason(&parts));
         let mut events = self.close_block();
@@ -679,7 +683,7 @@ mod tests {
         .unwrap();
         assert_eq!(raw.system.as_deref(), Some("Be brief."));
         let said: Vec<_> =
-            raw.history.iter().map(|it| (it.role(), it.text(), it.calls().len())).collect();
+            raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
         assert_eq!(
             said,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 1), (Role::Tool, "3", 0)]

@@ -18,16 +18,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::adapters::pdf::PdfReader;
-use crate::http::auth::{AccessClass, TokenAuthPolicy, api_key};
-use crate::http::body::budget::BodyBudget;
-use crate::http::docs::ApiDocument;
+use crate::http::auth::{AccessClass, TokenAuthPolicy, extract_api_key};
+use crate::http::body::budget::BodyMemoryLimiter;
+use crate::http::docs::CachedOpenApiJson;
 use crate::http::error::ApiError;
 use crate::http::health::HealthCache;
 use crate::http::limits::HttpLimits;
-use crate::http::metrics::LastScrape;
+use crate::http::metrics::MetricsScrapeCache;
 use crate::http::origin::OriginAllowlist;
 use crate::http::rate::HttpRateLimiter;
-use crate::http::server::{PeerAddr, Readiness};
+use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
@@ -42,11 +42,11 @@ struct AppStateInner {
     limiter: HttpRateLimiter,
     /// Permits that limit concurrent requests.
     request_permits: Arc<Semaphore>,
-    document: ApiDocument,
+    document: CachedOpenApiJson,
     health_cache: HealthCache,
-    metrics_text: LastScrape,
+    metrics_text: MetricsScrapeCache,
     pdfs: PdfReader,
-    bodies: Arc<BodyBudget>,
+    bodies: Arc<BodyMemoryLimiter>,
 }
 
 /// Constructor arguments of an [`AppState`].
@@ -63,7 +63,7 @@ pub struct AppStateArgs {
     /// Resource limits and timeouts.
     pub limits: HttpLimits,
     /// Readiness state, which signals when the node is draining.
-    pub readiness: Readiness,
+    pub readiness: ServerShutdownState,
     /// Start time of the node.
     pub started: Instant,
     /// Data directory, used to report free space in `/status`.
@@ -80,19 +80,19 @@ impl AppState {
         let limiter = HttpRateLimiter::new(&parameters.limits.rates);
         let places = Arc::new(Semaphore::new(parameters.limits.requests_max));
         Self(Arc::new(AppStateInner {
-            bodies: BodyBudget::new(parameters.limits.large_bodies_bytes_max),
+            bodies: BodyMemoryLimiter::new(parameters.limits.large_bodies_bytes_max),
             parameters,
             limiter,
             request_permits: places,
-            document: ApiDocument::default(),
+            document: CachedOpenApiJson::default(),
             health_cache: HealthCache::default(),
-            metrics_text: LastScrape::default(),
+            metrics_text: MetricsScrapeCache::default(),
             pdfs: PdfReader::default(),
         }))
     }
 
     /// Returns the memory budget for large request bodies.
-    pub(super) fn body_budget(&self) -> &Arc<BodyBudget> {
+    pub(super) fn body_memory_limiter(&self) -> &Arc<BodyMemoryLimiter> {
         &self.0.bodies
     }
 
@@ -130,7 +130,7 @@ impl AppState {
         // be guessed.
         let checked = self.auth.authorize_caller(class, peer, headers);
         if checked.is_err() && headers.contains_key(AUTHORIZATION) {
-            self.0.limiter.count_bad_token(peer, headers)?;
+            self.0.limiter.enforce_invalid_token_limit(peer, headers)?;
         }
         checked
     }
@@ -145,7 +145,7 @@ impl AppState {
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
     ) -> Result<ClientIdentity, ApiError> {
-        Ok(match api_key(headers) {
+        Ok(match extract_api_key(headers) {
             Some(secret) => self.handles.accounts.authenticate(secret)?,
             None if self.auth.authorize_caller(AccessClass::Privileged, peer, headers).is_err() => {
                 ClientIdentity::Anonymous
@@ -155,7 +155,7 @@ impl AppState {
     }
 
     /// Returns the cached OpenAPI document.
-    pub(super) fn openapi_document(&self) -> &ApiDocument {
+    pub(super) fn openapi_document(&self) -> &CachedOpenApiJson {
         &self.0.document
     }
 
@@ -165,7 +165,7 @@ impl AppState {
     }
 
     /// Returns the cache of the latest metrics scrape.
-    pub(super) fn metrics_cache(&self) -> &LastScrape {
+    pub(super) fn metrics_cache(&self) -> &MetricsScrapeCache {
         &self.0.metrics_text
     }
 
@@ -268,7 +268,7 @@ impl FromRequestParts<AppState> for MaySeeDiagnostics {
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, Infallible> {
         let peer = parts.extensions.get::<PeerAddr>().copied();
-        let has_key = api_key(&parts.headers).is_some();
+        let has_key = extract_api_key(&parts.headers).is_some();
         Ok(Self(!has_key && app.authorize(AccessClass::Read, peer, &parts.headers).is_ok()))
     }
 }

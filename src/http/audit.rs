@@ -1,7 +1,7 @@
 //! Writes privileged calls to the audit log before they take effect.
 
 use axum::extract::{MatchedPath, Request};
-use bizra_proof::audit::AuditedCall;
+use bizra_proof::audit::AuditedApiCall;
 use hyper::HeaderMap;
 
 use crate::http::app::AppState;
@@ -15,7 +15,7 @@ use crate::messages::addr::Deadline;
 const RECORD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Builds the audit entry for a request. It has the matched route pattern, not the actual path.
-pub(super) fn audited_call_from_request(request: &Request) -> AuditedCall {
+pub(super) fn audited_call_from_request(request: &Request) -> AuditedApiCall {
     let extensions = request.extensions();
     let route = extensions.get::<MatchedPath>().map_or("none", MatchedPath::as_str);
     let id = extensions.get::<RequestId>().map(RequestId::as_str).unwrap_or_default();
@@ -30,9 +30,9 @@ pub(super) fn new_audit_entry(
     route: &str,
     peer: Option<PeerAddr>,
     headers: &HeaderMap,
-) -> AuditedCall {
+) -> AuditedApiCall {
     let address = peer.map(|PeerAddr(address)| address.ip().to_canonical().to_string());
-    AuditedCall {
+    AuditedApiCall {
         request_id: request_id.to_owned(),
         method: method.to_owned(),
         route: route.to_owned(),
@@ -48,7 +48,10 @@ const REVOCATION: (&str, &str) = ("DELETE", "/api/v1/keys/{name}");
 ///
 /// # Errors
 /// 503 if the record cannot be written, unless the call revokes an API key.
-pub(super) async fn write_audit_record(app: &AppState, call: AuditedCall) -> Result<(), ApiError> {
+pub(super) async fn write_audit_record(
+    app: &AppState,
+    call: AuditedApiCall,
+) -> Result<(), ApiError> {
     let is_revocation = (call.method.as_str(), call.route.as_str()) == REVOCATION;
     let reason = match app.handles.audit.record(Deadline::after(RECORD_TIMEOUT), call).await {
         Ok(Ok(_)) => return Ok(()),

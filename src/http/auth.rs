@@ -89,10 +89,10 @@ impl TokenAuthPolicy {
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
-        if !self.requires_token(class, peer, headers) {
+        if !self.caller_needs_token(class, peer, headers) {
             return Ok(());
         }
-        self.require_token(headers).map_err(|refused| {
+        self.verify_owner_token(headers).map_err(|refused| {
             match classify_caller_location(peer, headers) {
             CallerNetworkLocation::Relayed => refused.with_details(
                 "the request came through a proxy on this machine, so it does not count as local",
@@ -103,7 +103,7 @@ impl TokenAuthPolicy {
     }
 
     /// Whether this caller needs the token for an endpoint of this class.
-    pub(super) fn requires_token(
+    pub(super) fn caller_needs_token(
         &self,
         class: AccessClass,
         peer: Option<PeerAddr>,
@@ -119,7 +119,7 @@ impl TokenAuthPolicy {
     ///
     /// # Errors
     /// 401 if the token is missing or invalid.
-    pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+    pub fn verify_owner_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let refused = |error| Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
         // Anthropic clients send their key in `x-api-key`.
         if let Some(key) = headers.get(X_API_KEY)
@@ -173,7 +173,7 @@ impl TokenAuthPolicy {
 }
 
 /// Extracts the API key from `Authorization: Bearer` (OpenAI style) or `x-api-key` (Anthropic style).
-pub(super) fn api_key(headers: &HeaderMap) -> Option<&[u8]> {
+pub(super) fn extract_api_key(headers: &HeaderMap) -> Option<&[u8]> {
     let bearers = headers
         .get_all(AUTHORIZATION)
         .iter()

@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::http::app::AppState;
-use crate::http::body::budget::BodyPermit;
+use crate::http::body::budget::BodyMemoryPermit;
 use crate::http::body::strict::StrictDeserializer;
 use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
@@ -53,29 +53,29 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
             .extensions()
             .get::<BufferedBodyMarker>()
             .map_or(app.limits.body_bytes_max, |_| usize::MAX);
-        read_with_limit(request, bytes_max, &app.limits).await.map(Self)
+        read_json_body_with_limit(request, bytes_max, &app.limits).await.map(Self)
     }
 }
 
 /// Reads a body like [`JsonBody`], with a route-specific size limit.
-pub(super) async fn read_with_limit<T: DeserializeOwned + Send + 'static>(
+pub(super) async fn read_json_body_with_limit<T: DeserializeOwned + Send + 'static>(
     request: Request,
     bytes_max: usize,
     limits: &HttpLimits,
 ) -> Result<T, ApiError> {
     let shape = ErrorFormat::of(&request);
-    require_json(shape, request.headers())?;
+    require_json_content_type(shape, request.headers())?;
     let (parts, body) = request.into_parts();
     let bytes = read_body(&parts.headers, body, bytes_max, limits, None).await?;
     if bytes.len() <= LARGE_BYTES {
-        return from_json(shape, &bytes);
+        return deserialize_request_body(shape, &bytes);
     }
     let parsed = tokio::task::spawn_blocking(move || {
         if json_value_count_upper_bound(&bytes) > VALUES_MAX {
             let error = format!("the body has more than {VALUES_MAX} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));
         }
-        from_json(shape, &bytes)
+        deserialize_request_body(shape, &bytes)
     });
     parsed.await.map_err(|error| ApiError::internal(error.to_string()))?
 }
@@ -96,7 +96,7 @@ impl FromRequest<AppState> for RawBody {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
-        require_json(ErrorFormat::Native, request.headers())?;
+        require_json_content_type(ErrorFormat::Native, request.headers())?;
         let (parts, body) = request.into_parts();
         let bytes_max = app.limits.body_bytes_max.saturating_mul(2);
         Ok(Self(read_body(&parts.headers, body, bytes_max, &app.limits, None).await?))
@@ -115,10 +115,10 @@ struct BufferedBodyMarker;
 pub(super) async fn buffer_json_body(
     mut request: Request,
     limits: &HttpLimits,
-    permit: &mut BodyPermit,
+    permit: &mut BodyMemoryPermit,
 ) -> Result<Request, ApiError> {
     let shape = ErrorFormat::of(&request);
-    if require_json(shape, request.headers()).is_err() {
+    if require_json_content_type(shape, request.headers()).is_err() {
         return Ok(request);
     }
     let body = std::mem::take(request.body_mut());
@@ -135,7 +135,10 @@ pub(super) async fn buffer_json_body(
 ///
 /// Browsers send this content type cross-origin only after a CORS preflight, so this also blocks cross-site form posts.
 /// Ollama clients do not always set it, so on that API only the `Origin` check keeps web pages out.
-fn require_json(error_format: ErrorFormat, headers: &HeaderMap) -> Result<(), ApiError> {
+fn require_json_content_type(
+    error_format: ErrorFormat,
+    headers: &HeaderMap,
+) -> Result<(), ApiError> {
     let unsupported = |error| {
         Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "UNSUPPORTED_MEDIA_TYPE", error))
     };
@@ -161,7 +164,7 @@ struct BoundedBodyBuffer<'p> {
     bytes_max: usize,
     /// Largest body size, in bytes, that is not charged to the shared memory budget.
     free_bytes: usize,
-    permit: Option<&'p mut BodyPermit>,
+    permit: Option<&'p mut BodyMemoryPermit>,
     /// Error to return if a size or memory limit stopped a write to the buffer.
     refusal: Option<ApiError>,
 }
@@ -212,7 +215,7 @@ async fn read_body(
     body: AxumBody,
     bytes_max: usize,
     limits: &HttpLimits,
-    permit: Option<&mut BodyPermit>,
+    permit: Option<&mut BodyMemoryPermit>,
 ) -> Result<Bytes, ApiError> {
     let declared = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
     // The server has already rejected a non-numeric length.
@@ -232,7 +235,7 @@ async fn read_body(
         match frame.await.map_err(|_| body_timeout_error())? {
             // Trailers are ignored.
             Some(Ok(frame)) => {
-                to.write_all(&frame.into_data().unwrap_or_default()).map_err(invalid_gzip)?
+                to.write_all(&frame.into_data().unwrap_or_default()).map_err(invalid_gzip_error)?
             }
             Some(Err(error)) if error.is::<LengthLimitError>() => {
                 return Err(ApiError::body_too_large(bytes_max));
@@ -252,13 +255,13 @@ async fn read_body(
         }
         let mut decoder = MultiGzDecoder::new(&mut buffer);
         copy_to(&mut decoder).await?;
-        decoder.try_finish().map_err(invalid_gzip)
+        decoder.try_finish().map_err(invalid_gzip_error)
     };
     let copied = timeout(limits.request_timeout, whole).await.map_err(|_| body_timeout_error())?;
     buffer.refusal.map_or(copied, Err).map(|()| buffer.bytes.into())
 }
 
-fn invalid_gzip(error: io::Error) -> ApiError {
+fn invalid_gzip_error(error: io::Error) -> ApiError {
     ApiError::bad_request("BODY_INCOMPLETE", format!("the body is not valid gzip: {error}"))
 }
 
@@ -310,7 +313,7 @@ fn body_timeout_error() -> ApiError {
 ///
 /// # Errors
 /// 400 if the body is not I-JSON; 422 with the JSON path if a field is missing or has the wrong type.
-pub(super) fn from_json<T: DeserializeOwned>(
+pub(super) fn deserialize_request_body<T: DeserializeOwned>(
     error_format: ErrorFormat,
     bytes: &[u8],
 ) -> Result<T, ApiError> {
@@ -334,7 +337,7 @@ pub(super) fn from_json<T: DeserializeOwned>(
 /// # Errors
 /// If the input is not I-JSON.
 pub(super) fn parse_strict_json(bytes: &[u8]) -> Result<Value, JsonError> {
-    json::parse_nested(bytes, json::DEPTH_MAX + 2)
+    json::parse_with_max_depth(bytes, json::DEPTH_MAX + 2)
 }
 
 /// Returns the 400 error for input that is not I-JSON.
@@ -388,7 +391,7 @@ mod tests {
     }
 
     fn refused(text: &[u8]) -> (u16, &'static str, Value) {
-        let error = from_json::<Form>(ErrorFormat::Native, text).unwrap_err();
+        let error = deserialize_request_body::<Form>(ErrorFormat::Native, text).unwrap_err();
         (error.status().as_u16(), error.code(), error.to_json("")["details"].clone())
     }
 
@@ -439,14 +442,14 @@ mod tests {
     #[test]
     fn text_beyond_ascii_and_unknown_keys_are_welcome() {
         let text = "{\"name\":\"\u{6f22}\u{1f600}\",\"more\":[1.5,null]}";
-        let form: Form = from_json(ErrorFormat::Native, text.as_bytes()).unwrap();
+        let form: Form = deserialize_request_body(ErrorFormat::Native, text.as_bytes()).unwrap();
         assert_eq!(form.name, "\u{6f22}\u{1f600}");
     }
 
     #[test]
     fn other_apis_replace_lone_surrogates_and_nothing_else() {
         let text = br#"{"name":"\ud83d \ude00 \ud83d\ude00 \\ud83d \ud83d\ud83d\ude00 \ud83d"}"#;
-        let form: Form = from_json(ErrorFormat::Anthropic, text).unwrap();
+        let form: Form = deserialize_request_body(ErrorFormat::Anthropic, text).unwrap();
         assert_eq!(form.name, "\u{fffd} \u{fffd} \u{1f600} \\ud83d \u{fffd}\u{1f600} \u{fffd}");
     }
 

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use bizra_os::clock;
 use bizra_proof::answer::AnswerPayload;
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
-use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_document};
+use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -69,8 +69,8 @@ pub(super) async fn export_bundle(
     let logged = find_log_entry(&app, deadline, client, id).await?;
     let id = logged.head.id;
     let mut bundle = match &response {
-        Value::Null => stored_bundle(logged).ok_or_else(envelope_removed_error)?,
-        response => verified_bundle(response, &logged).await?,
+        Value::Null => bundle_from_log_entry(logged).ok_or_else(envelope_removed_error)?,
+        response => verify_bundle_from_response(response, &logged).await?,
     };
     let salt = bundle.salt.take();
     if !request.is_null() {
@@ -128,7 +128,7 @@ pub(super) async fn export_conversation(
                 "the conversation is too long for one file; export its answers one by one",
             ));
         }
-        if let Some(bundle) = stored_bundle(logged) {
+        if let Some(bundle) = bundle_from_log_entry(logged) {
             bundles
                 .push(with_log_proof(&app, deadline, *id, Bundle { salt: None, ..bundle }).await?);
         }
@@ -136,14 +136,17 @@ pub(super) async fn export_conversation(
     Ok(Json(bundles))
 }
 
-fn stored_bundle(logged: LoggedEnvelope) -> Option<Bundle> {
+fn bundle_from_log_entry(logged: LoggedEnvelope) -> Option<Bundle> {
     let envelope = logged.envelope?.to_value();
     let text = envelope["payload"]["text"].as_str().map(str::to_owned);
     Some(Bundle { salt: logged.salt, text, envelope, ..Bundle::default() })
 }
 
 /// Reads the bundle from a client's copy of the response to the `logged` answer.
-async fn verified_bundle(response: &Value, logged: &LoggedEnvelope) -> Result<Bundle, ApiError> {
+async fn verify_bundle_from_response(
+    response: &Value,
+    logged: &LoggedEnvelope,
+) -> Result<Bundle, ApiError> {
     let bytes = response.to_string();
     let options = VerifyOptions {
         requires_fresh: false,
@@ -151,7 +154,7 @@ async fn verified_bundle(response: &Value, logged: &LoggedEnvelope) -> Result<Bu
         ..VerifyOptions::default()
     };
     let verifying = tokio::task::spawn_blocking(move || {
-        verify_document(bytes.as_bytes(), clock::now_ms(), &options)
+        verify_and_extract_bundle(bytes.as_bytes(), clock::now_ms(), &options)
     });
     let (report, verified) =
         verifying.await.map_err(|error| ApiError::internal(error.to_string()))?;

@@ -93,7 +93,7 @@ async fn list_blocks(
 /// Request to draft a genesis document, which founds a federation's consensus and names its first validators.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = FoundRequest, examples(json!({ "name": "home" })))]
-struct GenesisRequest {
+struct DraftGenesisRequest {
     /// Human-readable name of the federation.
     #[schema(min_length = 1, max_length = 64)]
     name: String,
@@ -112,7 +112,7 @@ struct GenesisRequest {
 #[utoipa::path(
     post,
     path = "/api/v1/federation/genesis",
-    request_body = GenesisRequest,
+    request_body = DraftGenesisRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "There are too few members, or the federation is already founded."),
@@ -121,7 +121,7 @@ struct GenesisRequest {
 async fn draft_genesis(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<GenesisRequest>,
+    JsonBody(request): JsonBody<DraftGenesisRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(
         app.handles
@@ -133,8 +133,8 @@ async fn draft_genesis(
 
 /// Request to sign a draft of the genesis document, which names a federation's first validators.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "id": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664" })))]
-struct DraftRequest {
+#[schema(as = DraftRequest, examples(json!({ "id": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664" })))]
+struct SignGenesisRequest {
     /// Id of the draft: the SHA-256 of the genesis document's canonical JSON.
     #[schema(value_type = DigestHex)]
     id: Digest,
@@ -147,7 +147,7 @@ struct DraftRequest {
 #[utoipa::path(
     post,
     path = "/api/v1/federation/genesis/sign",
-    request_body = DraftRequest,
+    request_body = SignGenesisRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "Draft not found, or this node is not a founder."),
@@ -156,15 +156,15 @@ struct DraftRequest {
 async fn sign_genesis(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<DraftRequest>,
+    JsonBody(request): JsonBody<SignGenesisRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(app.handles.consensus.sign_draft(deadline, request.id, request.instead).await??))
 }
 
 /// Request body that names the node to add to or remove from the validator set.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
-struct MotionSubject {
+#[schema(as = MotionSubject, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
+struct ValidatorVoteRequest {
     /// Id of the node that the validators vote on.
     #[schema(value_type = NodeIdHex)]
     node_id: NodeId,
@@ -176,7 +176,7 @@ struct MotionSubject {
 #[utoipa::path(
     post,
     path = "/api/v1/federation/motions/admit",
-    request_body = MotionSubject,
+    request_body = ValidatorVoteRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "This node is not a validator, or the motion would change nothing."),
@@ -185,7 +185,7 @@ struct MotionSubject {
 async fn vote_to_add_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<MotionSubject>,
+    JsonBody(subject): JsonBody<ValidatorVoteRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(
         app.handles
@@ -199,7 +199,7 @@ async fn vote_to_add_validator(
 #[utoipa::path(
     post,
     path = "/api/v1/federation/motions/expel",
-    request_body = MotionSubject,
+    request_body = ValidatorVoteRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "This node is not a validator, or the motion would change nothing."),
@@ -208,7 +208,7 @@ async fn vote_to_add_validator(
 async fn vote_to_remove_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<MotionSubject>,
+    JsonBody(subject): JsonBody<ValidatorVoteRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(
         app.handles

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::Json;
 use axum::extract::State;
 use bizra_gates::constitution::document::{
-    AutonomySettings, ConstitutionRule, Penalty, Profiles, TrustSettings,
+    AutonomyRiskSettings, ConstitutionRule, Penalty, SettingsByGateProfile, TrustSettings,
 };
 use bizra_gates::constitution::{
     Constitution, ConstitutionRuleInputs, ConstitutionVerdict, RuleCheck,
@@ -63,7 +63,7 @@ pub(super) struct ConstitutionResponse {
     #[serde(skip_serializing_if = "Option::is_none")]
     meaning: Option<ModerationSettings>,
     /// Risk limits for actions that are taken without human approval.
-    autonomy: AutonomySettings,
+    autonomy: AutonomyRiskSettings,
     /// Reputation that the sender of a message must have to be accepted.
     trust: TrustSettings,
     /// Policy rules, each of which is a comparison (such as a score against a threshold) that must hold.
@@ -71,7 +71,7 @@ pub(super) struct ConstitutionResponse {
     /// Penalty for a violation, by rule id.
     penalties: BTreeMap<String, Penalty>,
     /// Enforcement settings of each gate profile (the set of gates for one kind of content), by profile name.
-    profiles: Profiles,
+    profiles: SettingsByGateProfile,
 }
 
 impl From<&Constitution> for ConstitutionResponse {

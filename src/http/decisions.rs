@@ -14,9 +14,9 @@ use utoipa_axum::routes;
 use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
 };
-use crate::http::openai::shape::{CompletionResponseFields, OpenAiProof};
+use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
 use crate::http::openapi::forms::AnyJson;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -38,7 +38,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Request to a decision model (a classifier): yes/no, multiple-choice or rating questions, and the input (`state`)
 /// that they are about.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({
+#[schema(as = DecisionRequest, examples(json!({
     "state": "My payouts have been failing for three days.",
     "questions": {
         "urgent": { "type": "noul", "instructions": "Does this need attention today?" },
@@ -49,7 +49,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
         },
     },
 })))]
-pub(in crate::http) struct DecisionRequest {
+pub(in crate::http) struct DecisionModelRequest {
     /// Input that the questions are about: a string or any JSON value.
     #[schema(value_type = AnyJson)]
     state: Value,
@@ -65,7 +65,8 @@ pub(in crate::http) struct DecisionRequest {
 /// Response of a decision model (a classifier): the answer probabilities for each question.
 #[derive(Debug, ToSchema)]
 #[expect(dead_code, reason = "schema-only type for the JSON that `DecisionEncoder` builds")]
-pub(in crate::http) struct DecisionAnswers {
+#[schema(as = DecisionAnswers)]
+pub(in crate::http) struct DecisionModelResponse {
     /// The model that answered.
     model: String,
     /// Answers, keyed by question name. For a yes/no question (the API calls this type `noul`), the probability of yes. For
@@ -76,7 +77,7 @@ pub(in crate::http) struct DecisionAnswers {
     #[schema(value_type = AnyJson)]
     usage: Value,
     /// Vendor field with routing details, timings and the signed envelope that proves the answer.
-    bizra: OpenAiProof,
+    bizra: BizraResponseMetadata,
 }
 
 /// Answers yes/no, multiple-choice and rating questions about a text with probabilities.
@@ -86,9 +87,9 @@ pub(in crate::http) struct DecisionAnswers {
 #[utoipa::path(
     post,
     path = "/v1/systemone",
-    request_body = DecisionRequest,
+    request_body = DecisionModelRequest,
     responses(
-        (status = 200, body = DecisionAnswers),
+        (status = 200, body = DecisionModelResponse),
         (status = 403, description = "The gates rejected the request (`CONSTITUTION_VIOLATION`), or the host or \
                                       origin is not allowed."),
         (status = 404, description = "Model not found."),
@@ -104,14 +105,14 @@ pub(super) async fn answer_decision_request(
         .await
 }
 
-fn parse_request(body: Value) -> Result<ParsedRequest, ApiError> {
+fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {
     for name in ["files", "images", "videos"] {
         if body[name].as_array().is_some_and(|files| !files.is_empty()) {
             let error = "decision models accept only text; omit this field and describe its content in the `state` field";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
         }
     }
-    let DecisionRequest { state, questions, model } = deserialize_value(&body)?;
+    let DecisionModelRequest { state, questions, model } = deserialize_value(&body)?;
     if !(1..=QUESTIONS_MAX).contains(&questions.len()) {
         let error = format!("got {} questions; expected 1 to {QUESTIONS_MAX}", questions.len());
         return Err(invalid_field("questions", error));
@@ -122,7 +123,7 @@ fn parse_request(body: Value) -> Result<ParsedRequest, ApiError> {
         form: InferenceRequestKind::Decision,
         ..RawInferenceRequest::default()
     };
-    Ok(ParsedRequest::with_compat_defaults(raw, model, None))
+    Ok(ParsedGenerationRequest::with_compat_defaults(raw, model, None))
 }
 
 /// Encodes the response of a decision model, which is never streamed.
@@ -130,7 +131,7 @@ fn parse_request(body: Value) -> Result<ParsedRequest, ApiError> {
 struct DecisionModelResponseEncoder;
 
 impl ResponseEncoder for DecisionModelResponseEncoder {
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         let parts = CompletionResponseFields::from(finished);
         let answers: Value = serde_json::from_str(&parts.text).unwrap_or_default();
         json!({
@@ -150,7 +151,7 @@ impl ResponseEncoder for DecisionModelResponseEncoder {
         String::new()
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         self.encode(finished).to_string()
     }
 

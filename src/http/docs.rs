@@ -44,7 +44,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 
 /// The OpenAPI document as JSON text, built on first use.
 #[derive(Debug, Default)]
-pub(super) struct ApiDocument(OnceLock<String>);
+pub(super) struct CachedOpenApiJson(OnceLock<String>);
 
 /// Returns this OpenAPI document.
 #[utoipa::path(get, path = "/openapi.json", responses((status = 200, body = AnyJson)))]

@@ -10,7 +10,7 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::adapters::pdf::{PdfReader, PdfText};
+use crate::adapters::pdf::{PdfExtractionResult, PdfReader};
 use crate::http::generation::GenerationRequestContext;
 
 /// Maximum number of distinct files read per request: half the capacity of the PDF cache.
@@ -22,7 +22,7 @@ const EXTRACT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Extracted text of a request's files, keyed by the digest of their base64. Extraction runs before the request is
 /// parsed, so that parsing stays a pure function.
 #[derive(Debug, Default)]
-pub(super) struct ExtractedPdfTexts(HashMap<Digest, PdfText>);
+pub(super) struct ExtractedPdfTexts(HashMap<Digest, PdfExtractionResult>);
 
 impl ExtractedPdfTexts {
     /// Extracts the text of the documents attached to a request body, in any supported API format, starting with the
@@ -31,11 +31,15 @@ impl ExtractedPdfTexts {
         body: &Value,
         GenerationRequestContext { app, client, .. }: &GenerationRequestContext,
     ) -> Self {
-        Self::extract(body, app.pdf_reader(), *client).await
+        Self::extract_from_body(body, app.pdf_reader(), *client).await
     }
 
     /// As [`Self::extract_from_request`], for a body that is not being served.
-    pub(super) async fn extract(body: &Value, reader: &PdfReader, client: ClientIdentity) -> Self {
+    pub(super) async fn extract_from_body(
+        body: &Value,
+        reader: &PdfReader,
+        client: ClientIdentity,
+    ) -> Self {
         let deadline = Instant::now() + EXTRACT_TIMEOUT;
         let (mut texts, mut left) = (HashMap::new(), vec![&body["messages"], &body["input"]]);
         while let Some(value) = left.pop().filter(|_| texts.len() < FILES_MAX) {
@@ -62,7 +66,7 @@ impl ExtractedPdfTexts {
     }
 
     /// Returns the extracted text of the file in a content part.
-    pub(super) fn text_for_content_part(&self, part: &Value) -> PdfText {
+    pub(super) fn text_for_content_part(&self, part: &Value) -> PdfExtractionResult {
         let encoded = embedded_file_base64(part)
             .ok_or("file URLs and ids are not supported; send the bytes in base64")?;
         let text = self.0.get(&domain_separated_digest(encoded.as_bytes()));

@@ -13,8 +13,8 @@ use bizra_proof::attestation::InTotoStatement;
 use bizra_proof::bytes::from_hex;
 use bizra_proof::envelope::log::{ErasureSelection, PAGE_MAX};
 use bizra_proof::envelope::{
-    EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope, ParentRef,
-    TTL_S_MAX,
+    EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope,
+    ParentEnvelopeRef, TTL_S_MAX,
 };
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::SignaturePurpose;
@@ -34,7 +34,7 @@ use crate::http::openapi::forms::{
     AnyJson, DigestHex, EnvelopeIdText, NodeIdHex, TimeText, UnverifiedEnvelopeJson,
 };
 use crate::http::openapi::shapes::{
-    AttestationSchema, CreatedEnvelopeSchema, EnvelopeLookupSchema, LogPage,
+    AttestationSchema, CreatedEnvelopeSchema, EnvelopeLogPageSchema, EnvelopeLookupSchema,
     VerificationReportSchema,
 };
 use crate::http::page::{next_cursor, validate_page_size};
@@ -88,7 +88,7 @@ pub(super) struct EnvelopeCreateRequest {
     )]
     ttl: Option<i64>,
     /// Parent envelopes that the payload was derived from.
-    provenance: Option<Vec<ParentRequest>>,
+    provenance: Option<Vec<UnvalidatedParentRef>>,
     /// Id of the only node that may accept the envelope as a one-time message (`consume` in verification). Default: any
     /// node.
     #[schema(value_type = Option<NodeIdHex>)]
@@ -97,11 +97,11 @@ pub(super) struct EnvelopeCreateRequest {
 
 /// Reference to a parent envelope: an earlier signed record that the new payload was derived from.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({
+#[schema(as = ParentRequest, examples(json!({
     "id": "pci_79b5562e8fe654f94078b112e8a98ba7",
     "content_hash": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
 })))]
-pub(super) struct ParentRequest {
+pub(super) struct UnvalidatedParentRef {
     /// Id of the parent envelope.
     #[schema(value_type = EnvelopeIdText)]
     id: String,
@@ -153,7 +153,7 @@ pub(super) async fn create_envelope(
 struct EnvelopeHeaderParams {
     ttl_s: u32,
     audience: Option<NodeId>,
-    provenance: Vec<ParentRef>,
+    provenance: Vec<ParentEnvelopeRef>,
 }
 
 impl EnvelopeHeaderParams {
@@ -174,9 +174,12 @@ impl EnvelopeHeaderParams {
     }
 }
 
-fn parse_parent(index: usize, request: &ParentRequest) -> Result<ParentRef, ApiError> {
+fn parse_parent(
+    index: usize,
+    request: &UnvalidatedParentRef,
+) -> Result<ParentEnvelopeRef, ApiError> {
     let path = |field: &str| format!("$.provenance[{index}].{field}");
-    Ok(ParentRef {
+    Ok(ParentEnvelopeRef {
         id: parse_envelope_id(&path("id"), &request.id)?,
         content_hash: from_hex(&request.content_hash)
             .map_err(|error| invalid_hex(&path("content_hash"), &error))?,
@@ -397,8 +400,8 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
 /// The envelopes to erase. Give exactly one field.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({ "key": "alice" })))]
-pub(super) struct EraseRequest {
+#[schema(as = EraseRequest, examples(json!({ "key": "alice" })))]
+pub(super) struct EraseEnvelopesRequest {
     /// Ids of the envelopes to erase, or of their API responses (such as `chatcmpl-...`).
     ids: Option<Vec<String>>,
     /// Name of an API key, which may be revoked. Erases all answers generated for it.
@@ -422,7 +425,7 @@ pub(super) struct EraseResponse {
 #[utoipa::path(
     post,
     path = "/api/v1/pci/envelopes/erase",
-    request_body = EraseRequest,
+    request_body = EraseEnvelopesRequest,
     responses(
         (status = 200, body = EraseResponse),
         (status = 404, description = "Envelope or API key not found; nothing was erased."),
@@ -433,7 +436,7 @@ pub(super) async fn erase_envelopes(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
-    JsonBody(request): JsonBody<EraseRequest>,
+    JsonBody(request): JsonBody<EraseEnvelopesRequest>,
 ) -> Result<Json<EraseResponse>, ApiError> {
     let mut unknown_key = None;
     let erasure = match (request.ids, request.key, request.all) {
@@ -492,7 +495,7 @@ pub(super) struct EnvelopeLogQueryParams {
     get,
     path = "/api/v1/pci/envelopes",
     params(EnvelopeLogQueryParams),
-    responses((status = 200, body = LogPage)),
+    responses((status = 200, body = EnvelopeLogPageSchema)),
 )]
 pub(super) async fn list_issued_envelopes(
     State(app): State<AppState>,
@@ -564,7 +567,7 @@ mod tests {
 
     fn parsed(text: &str) -> Result<EnvelopeHeaderParams, (u16, &'static str, Value)> {
         let request: EnvelopeCreateRequest =
-            body::from_json(ErrorFormat::Native, text.as_bytes()).unwrap();
+            body::deserialize_request_body(ErrorFormat::Native, text.as_bytes()).unwrap();
         EnvelopeHeaderParams::from_request(&request).map_err(|error| {
             (error.status().as_u16(), error.code(), error.to_json("")["details"].clone())
         })

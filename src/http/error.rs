@@ -7,7 +7,7 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::response::{IntoResponse, Response};
 use bizra_domain::inference::InferenceError;
 use bizra_domain::inference::request::RequestError;
-use bizra_domain::model_store::listing::ModelsError;
+use bizra_domain::model_store::listing::ModelStoreOperationError;
 use bizra_proof::envelope::SealError;
 use bizra_proof::identity::IdentityError;
 use bizra_proof::reject::RejectCode;
@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use crate::messages::addr::CallError;
 use crate::messages::consensus::ConsensusError;
-use crate::messages::gate_chain::ReloadError;
+use crate::messages::gate_chain::ConstitutionReloadError;
 use crate::messages::supervisor::InjectFaultError;
 
 /// Default `Retry-After` in seconds when an actor is unavailable: restarts take milliseconds, and a full queue drains
@@ -151,7 +151,7 @@ impl ApiError {
 
     /// Sets additional top-level keys that the endpoint includes in its error responses.
     #[must_use]
-    pub fn with_extra(mut self, extra: Map<String, Value>) -> Self {
+    pub fn with_extra_body_fields(mut self, extra: Map<String, Value>) -> Self {
         self.0.extra = extra;
         self
     }
@@ -194,12 +194,12 @@ impl ApiError {
     }
 
     /// Returns the error message and the additional top-level keys of the response body.
-    pub(super) fn message_and_extra(&self) -> (&str, &Map<String, Value>) {
+    pub(super) fn message_and_extra_body_fields(&self) -> (&str, &Map<String, Value>) {
         (&self.0.error, &self.0.extra)
     }
 
     /// Returns the internal reason, which is only for the log.
-    pub fn internal_reason(&self) -> Option<&str> {
+    pub fn log_only_reason(&self) -> Option<&str> {
         self.0.inner.as_deref()
     }
 
@@ -309,12 +309,12 @@ impl From<IdentityError> for ApiError {
     }
 }
 
-impl From<ReloadError> for ApiError {
-    fn from(error: ReloadError) -> Self {
+impl From<ConstitutionReloadError> for ApiError {
+    fn from(error: ConstitutionReloadError) -> Self {
         let code = match error {
-            ReloadError::BuiltIn => "CONSTITUTION_BUILT_IN",
-            ReloadError::File(_) => "CONSTITUTION_UNREADABLE",
-            ReloadError::Document(_) => "CONSTITUTION_INVALID",
+            ConstitutionReloadError::BuiltIn => "CONSTITUTION_BUILT_IN",
+            ConstitutionReloadError::File(_) => "CONSTITUTION_UNREADABLE",
+            ConstitutionReloadError::Document(_) => "CONSTITUTION_INVALID",
         };
         Self::new(StatusCode::CONFLICT, code, error.to_string())
     }
@@ -410,7 +410,7 @@ impl From<InferenceError> for ApiError {
                 let extra = Map::from_iter([("receipt".to_owned(), *receipt)]);
                 Self::forbidden("REFUSED_BY_GATES", reason)
                     .with_details(code.as_str())
-                    .with_extra(extra)
+                    .with_extra_body_fields(extra)
             }
             InferenceError::DiskFull(reason) => SealError::Full(reason).into(),
             InferenceError::Timeout => Self::timeout(),
@@ -438,20 +438,24 @@ impl From<InferenceError> for ApiError {
     }
 }
 
-impl From<ModelsError> for ApiError {
-    fn from(error: ModelsError) -> Self {
+impl From<ModelStoreOperationError> for ApiError {
+    fn from(error: ModelStoreOperationError) -> Self {
         let text = error.to_string();
         match error {
-            ModelsError::Unknown(_) => Self::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", text),
-            ModelsError::Conflict(_) => Self::new(StatusCode::CONFLICT, "MODEL_CONFLICT", text),
-            ModelsError::DiskFull(_) => {
+            ModelStoreOperationError::Unknown(_) => {
+                Self::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", text)
+            }
+            ModelStoreOperationError::Conflict(_) => {
+                Self::new(StatusCode::CONFLICT, "MODEL_CONFLICT", text)
+            }
+            ModelStoreOperationError::DiskFull(_) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", text)
             }
-            ModelsError::Full { .. } => Self::unavailable("PULLS_FULL", text),
-            ModelsError::Cancelled => Self::timeout()
+            ModelStoreOperationError::Full { .. } => Self::unavailable("PULLS_FULL", text),
+            ModelStoreOperationError::Cancelled => Self::timeout()
                 .with_details("to verify a large model store, run: bizra models verify"),
             // The text says what the operator must do.
-            ModelsError::Failed(_) => {
+            ModelStoreOperationError::Failed(_) => {
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "MODELS_FAILED", text)
             }
         }

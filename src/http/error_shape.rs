@@ -79,7 +79,7 @@ impl ErrorFormat {
 
 /// Prefixes the message with the path of the invalid field, for formats that have no separate key for it.
 fn message_with_field_path(error: &ApiError) -> String {
-    let (message, _) = error.message_and_extra();
+    let (message, _) = error.message_and_extra_body_fields();
     match error.details().and_then(|place| place.strip_prefix("$.")) {
         Some(place) => format!("{place}: {message}"),
         None => message.to_owned(),
@@ -108,7 +108,7 @@ fn compat_api_status_code(error: &ApiError) -> StatusCode {
 /// Renders an error in OpenAI's format. If a gate rejected the content, the `bizra` field has the gates' verdicts,
 /// which list what was detected but not the content.
 pub(super) fn to_openai_json(error: &ApiError) -> Value {
-    let (message, extras) = error.message_and_extra();
+    let (message, extras) = error.message_and_extra_body_fields();
     let mut rendered = json!({
         "message": message,
         "type": openai_error_type(error.status()),

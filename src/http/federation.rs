@@ -135,7 +135,7 @@ pub(super) async fn status(
         gossip_port: view.port,
         peers: view.peers.len(),
         peer_count: view.peers.len(),
-        peer_list: redact_peer_evidence(client, view.peers),
+        peer_list: hide_evidence_from_anonymous(client, view.peers),
         nearby: view.nearby,
         gossip_round: view.round,
         refused_messages: view.refused,
@@ -151,26 +151,26 @@ pub(super) async fn status(
 
 /// A list of peers.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "peers": [] })))]
-pub(super) struct Peers {
+#[schema(as = Peers, examples(json!({ "peers": [] })))]
+pub(super) struct PeerListResponse {
     /// The known peers.
     peers: Vec<Peer>,
 }
 
 /// Lists the known peers.
-#[utoipa::path(get, path = "/api/v1/federation/peers", responses((status = 200, body = Peers)))]
+#[utoipa::path(get, path = "/api/v1/federation/peers", responses((status = 200, body = PeerListResponse)))]
 pub(super) async fn peers(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
-) -> Result<Json<Peers>, ApiError> {
+) -> Result<Json<PeerListResponse>, ApiError> {
     let view = app.handles.gossip.view(deadline).await?;
-    Ok(Json(Peers { peers: redact_peer_evidence(client, view.peers) }))
+    Ok(Json(PeerListResponse { peers: hide_evidence_from_anonymous(client, view.peers) }))
 }
 
 /// Removes the evidence of misbehavior from each peer's entry if the client is anonymous, because it contains a user's
 /// answer.
-fn redact_peer_evidence(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
+fn hide_evidence_from_anonymous(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
     if client == ClientIdentity::Anonymous {
         peers.iter_mut().for_each(|peer| peer.evidence = None);
     }
@@ -255,7 +255,7 @@ pub(super) struct JoinRequest {
     path = "/api/v1/federation/join",
     request_body = JoinRequest,
     responses(
-        (status = 200, body = Peers),
+        (status = 200, body = PeerListResponse),
         (status = 403, description = "The inviting node rejected the request (`FEDERATION_REFUSED`), or the host or \
                                       origin is not allowed."),
         (status = 409, description = "The node already belongs to a federation."),
@@ -266,23 +266,23 @@ pub(super) async fn join(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<JoinRequest>,
-) -> Result<Json<Peers>, ApiError> {
+) -> Result<Json<PeerListResponse>, ApiError> {
     let peers = app.handles.gossip.join(deadline, request.invitation).await??;
-    Ok(Json(Peers { peers }))
+    Ok(Json(PeerListResponse { peers }))
 }
 
 /// Leaves the federation.
 ///
 /// Resigns as validator, notifies the peers, deletes them from the peer list, and closes the port.
-#[utoipa::path(post, path = "/api/v1/federation/leave", responses((status = 200, body = Peers)))]
+#[utoipa::path(post, path = "/api/v1/federation/leave", responses((status = 200, body = PeerListResponse)))]
 pub(super) async fn leave(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<Peers>, ApiError> {
+) -> Result<Json<PeerListResponse>, ApiError> {
     // A federation without a quorum must not prevent leaving; the others can expel this node later.
     let _ = app.handles.consensus.resign(deadline.capped_to_timeout(Duration::from_secs(10))).await;
     app.handles.gossip.leave(deadline).await??;
-    Ok(Json(Peers { peers: Vec::new() }))
+    Ok(Json(PeerListResponse { peers: Vec::new() }))
 }
 
 /// Removes another member.
@@ -506,20 +506,20 @@ pub(super) fn proposal_response(record: &RecordedProposal) -> Result<ProposeResp
     let proposed = ProposeResponse {
         proposal_id: record.id().to_string(),
         status: record.status(),
-        mode: record.mode(),
+        mode: record.federation_mode(),
         quorum_needed: record.quorum_needed(),
         votes_received: record.votes_received(),
         height: record.commit_height(),
     };
     match &record.outcome {
         ProposalOutcome::Rejected { code, reason } => {
-            Err(rejection_error(record, code, reason, &proposed))
+            Err(proposal_rejected_error(record, code, reason, &proposed))
         }
         _ => Ok(proposed),
     }
 }
 
-fn rejection_error(
+fn proposal_rejected_error(
     record: &RecordedProposal,
     code: &str,
     reason: &str,
@@ -530,7 +530,9 @@ fn rejection_error(
         _ => Map::new(),
     };
     extra.insert("gates".into(), record.gates.clone());
-    ApiError::forbidden("REFUSED_BY_GATES", reason.to_owned()).with_details(code).with_extra(extra)
+    ApiError::forbidden("REFUSED_BY_GATES", reason.to_owned())
+        .with_details(code)
+        .with_extra_body_fields(extra)
 }
 
 impl From<ProposalError> for ApiError {

@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use bizra_hunter::{Finding, Silenced, Symptom};
+use bizra_hunter::{AlertSilence, AnomalyAlert, IncidentTimelineEntry};
 use bizra_os::clock;
 use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -44,19 +44,19 @@ async fn list(
 
 /// Events on the node around its most recent failure, to help find the cause.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "chain": [] })))]
-struct Explanation {
+#[schema(as = Explanation, examples(json!({ "chain": [] })))]
+struct LastFailureExplanation {
     /// Events close in time to the failure, likely causes first; empty if nothing has failed.
-    chain: Vec<Symptom>,
+    chain: Vec<IncidentTimelineEntry>,
 }
 
 /// Lists the events around the most recent failure.
-#[utoipa::path(get, path = "/api/v1/why", responses((status = 200, body = Explanation)))]
+#[utoipa::path(get, path = "/api/v1/why", responses((status = 200, body = LastFailureExplanation)))]
 async fn explain_last_failure(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<Explanation>, ApiError> {
-    Ok(Json(Explanation { chain: app.handles.hunter.why(deadline).await? }))
+) -> Result<Json<LastFailureExplanation>, ApiError> {
+    Ok(Json(LastFailureExplanation { chain: app.handles.hunter.why(deadline).await? }))
 }
 
 /// Request to silence a finding (an anomaly alert) for a period.
@@ -77,20 +77,20 @@ struct SilenceRequest {
     path = "/api/v1/findings/{id}/silence",
     params(("id" = u32, Path, description = "Id of the finding.", maximum = 2_147_483_647, example = 1)),
     request_body = SilenceRequest,
-    responses((status = 200, body = Finding), (status = 404, description = "Finding not found.")),
+    responses((status = 200, body = AnomalyAlert), (status = 404, description = "Finding not found.")),
 )]
 async fn silence(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<u32>, PathRejection>,
     JsonBody(SilenceRequest { reason, hours }): JsonBody<SilenceRequest>,
-) -> Result<Json<Finding>, ApiError> {
+) -> Result<Json<AnomalyAlert>, ApiError> {
     if !(1..=300).contains(&reason.chars().count()) {
         return Err(ApiError::bad_request("OUT_OF_RANGE", "reason must be 1 to 300 characters")
             .with_details("$.reason"));
     }
     let until_ms = clock::now_unsigned_ms() + u64::from(hours.unwrap_or(24)) * 3_600_000;
-    match app.handles.hunter.silence(deadline, id?.0, Silenced { reason, until_ms }).await? {
+    match app.handles.hunter.silence(deadline, id?.0, AlertSilence { reason, until_ms }).await? {
         Ok(Some(finding)) => Ok(Json(finding)),
         Ok(None) => Err(ApiError::new(
             StatusCode::NOT_FOUND,

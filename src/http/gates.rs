@@ -17,7 +17,7 @@ use crate::http::app::{AppState, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::constitution::parse_score;
 use crate::http::error::ApiError;
-use crate::http::identity::text_or_bytes;
+use crate::http::identity::decode_text_or_base64_field;
 use crate::http::openapi::forms::{AnyJson, Base64Text, DigestHex, RejectCodeName};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -144,7 +144,7 @@ impl From<GateCheckReceipt> for GatesCheckResponse {
             passed: receipt.passed(),
             all_passed: receipt.passed(),
             reason: receipt.rejection_reason(),
-            code: receipt.code().map(|code| code.as_str()),
+            code: receipt.rejection_code().map(|code| code.as_str()),
             warnings: receipt.warnings(),
             profile: receipt.profile(),
             results: receipt.verdicts().iter().enumerate().map(result).collect(),
@@ -171,7 +171,7 @@ pub(super) async fn check(
     let is_of_envelope = request.sender_id.is_some() || request.envelope_id.is_some();
     let input = GateInput {
         content_type: parse_content_type(request.content_type.as_deref(), is_of_envelope)?,
-        content: text_or_bytes("content", request.content, request.content_b64)?,
+        content: decode_text_or_base64_field("content", request.content, request.content_b64)?,
         snr_claim: parse_score("snr_score", request.snr_score)?,
         ihsan_claim: parse_score("ihsan_score", request.ihsan_score)?,
         facts: validate_grounding_sources(request.sources)?,

@@ -34,7 +34,7 @@ const SESSION_HEADERS: [&str; 4] =
 
 /// A completed, signed answer, with the changes that the node made to the request before generating it.
 #[derive(Debug)]
-pub(super) struct FinishedAnswer {
+pub(super) struct AnswerWithRequestChanges {
     /// The generated answer with its signed envelope.
     pub(super) answer: SealedAnswer,
     /// Changes that the node made to the request, such as added user preferences.
@@ -56,7 +56,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
     const CONTENT_TYPE: &str = "text/event-stream";
 
     /// Encodes a complete, non-streamed response.
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText;
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText;
 
     /// Encodes the start of a stream. `id` is the id that the answer's envelope will have.
     fn start(&mut self, id: EnvelopeId) -> String;
@@ -79,7 +79,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
     fn text_delta(&mut self, text: String) -> String;
 
     /// Encodes the end of a stream. Tool calls are sent only here, after they have passed the gates.
-    fn finish(&mut self, finished: FinishedAnswer) -> String;
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String;
 
     /// Encodes an error that ends a stream.
     fn encode_stream_error(&mut self, error: ApiError) -> String;
@@ -97,7 +97,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
 
 /// A generation request, converted from any API's format but not yet validated.
 #[derive(Debug, Default)]
-pub(super) struct ParsedRequest {
+pub(super) struct ParsedGenerationRequest {
     /// The unvalidated inference request.
     pub(super) raw: RawInferenceRequest,
     /// Whether to stream the response.
@@ -113,7 +113,7 @@ pub(super) struct ParsedRequest {
     pub(super) substitutions: UnreadableContentSubstitutions,
 }
 
-impl ParsedRequest {
+impl ParsedGenerationRequest {
     /// Builds a request with the defaults of the compatible APIs: the model `auto` lets the node choose, and a missing
     /// `max_tokens` means no limit.
     pub(super) fn with_compat_defaults(
@@ -177,7 +177,7 @@ impl GenerationRequestContext {
     ///
     /// # Errors
     /// When no model can serve it, an input is too long, or the caller's limits do not allow it.
-    pub(super) async fn run_encoder_task(
+    pub(super) async fn run_embed_or_rerank(
         &self,
         task: &EmbedOrRerankInput,
         model: Option<String>,
@@ -231,11 +231,17 @@ impl GenerationRequestContext {
     /// If the request is invalid, with the JSON path in this API's field names, or if inference fails.
     pub(super) async fn generate_response(
         mut self,
-        parsed: ParsedRequest,
+        parsed: ParsedGenerationRequest,
         mut encoder: impl ResponseEncoder,
     ) -> Result<Response, ApiError> {
-        let ParsedRequest { mut raw, is_stream, count, backend, preferences_of, substitutions } =
-            parsed;
+        let ParsedGenerationRequest {
+            mut raw,
+            is_stream,
+            count,
+            backend,
+            preferences_of,
+            substitutions,
+        } = parsed;
         raw.never_external |= self.never_external;
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
         let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, count).await?;
@@ -244,8 +250,13 @@ impl GenerationRequestContext {
         (request.backend, request.session_id) = (backend, self.session_id.clone());
         let mut preferences = None;
         if let Some((place, subject)) = preferences_of {
-            let key =
-                self.app.handles.accounts.budgets().key_of(self.client).map(|key| key.name.clone());
+            let key = self
+                .app
+                .handles
+                .accounts
+                .budgets()
+                .key_for_client(self.client)
+                .map(|key| key.name.clone());
             if key.is_some_and(|name| name != subject) {
                 let error = "an API key can only read the preferences of the subject (user) with the same name as the key";
                 return Err(ApiError::forbidden("NOT_FOR_KEYS", error).with_details(place));
@@ -255,9 +266,10 @@ impl GenerationRequestContext {
                 self.deadline.capped_to_timeout(self.app.limits.request_timeout),
                 request.system.take(),
             );
-            let (system, told) =
-                preferences::append_to_system_prompt(&self.app, soon, place, &subject, system)
-                    .await?;
+            let (system, told) = preferences::add_preferences_to_system_prompt(
+                &self.app, soon, place, &subject, system,
+            )
+            .await?;
             (request.system, preferences) = (system, Some(told));
         }
         let edits = AppliedRequestChanges { preferences, substitutions };
@@ -268,7 +280,7 @@ impl GenerationRequestContext {
             .await;
         }
         if is_stream {
-            return stream::generate(self, request, edits, encoder).await;
+            return stream::generate_streaming_response(self, request, edits, encoder).await;
         }
         let Self { app, deadline, client, id, .. } = self;
         let first = if count > 1 { Some(EnvelopeId(random_bytes()?)) } else { None };
@@ -290,9 +302,9 @@ impl GenerationRequestContext {
         });
         let answers = try_join_all(answers).await.map_err(|error| encoder.map_error(error))?;
         let envelope = answers.first().map(|answer| answer.envelope.head.id);
-        let answers = answers
-            .into_iter()
-            .map(|answer| encoder.encode(FinishedAnswer { answer: *answer, edits: edits.clone() }));
+        let answers = answers.into_iter().map(|answer| {
+            encoder.encode(AnswerWithRequestChanges { answer: *answer, edits: edits.clone() })
+        });
         let mut response = json_response(&merge_choices(answers.collect()));
         if let Some(envelope) = envelope {
             set_envelope_header(response.headers_mut(), envelope);

@@ -259,7 +259,7 @@ pub(super) async fn health(
         version: env!("CARGO_PKG_VERSION"),
         uptime_seconds: app.started.elapsed().as_secs_f64(),
         requests_served: app.metrics.requests_served(),
-        requests_failed: app.metrics.requests_failed(),
+        requests_failed: app.metrics.server_error_count(),
         actors: sight.actors.clone(),
         inference_ready: sight.is_inference_ready,
         reason: sight.reason.clone().filter(|_| may_know),
@@ -276,7 +276,7 @@ fn unhealthy_error(health: &Health) -> ApiError {
         _ => Map::new(),
     };
     let reason = health.reason.clone().unwrap_or_else(|| REDACTED_REASON.to_owned());
-    ApiError::unavailable("UNHEALTHY", reason).with_extra(extra)
+    ApiError::unavailable("UNHEALTHY", reason).with_extra_body_fields(extra)
 }
 
 /// Reports whether the process is alive (liveness probe).

@@ -6,7 +6,7 @@
 
 use std::mem::take;
 
-use bizra_domain::inference::conversation::{ChatTurn, Role};
+use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestError};
 use bizra_domain::inference::tools::Tool;
@@ -30,7 +30,8 @@ const TYPE_CHARS_MAX: usize = 64;
 
 /// Request content that was replaced or omitted before it reached the model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub(super) struct Substitution {
+#[schema(as = Substitution)]
+pub(super) struct ContentSubstitution {
     /// Type of the part, item or tool, such as `image` or `web_search`.
     r#type: String,
     /// Action taken on the content: replaced with a placeholder or its extracted text, or omitted.
@@ -56,7 +57,7 @@ pub(super) enum SubstitutionAction {
 /// List of the content in one request that was replaced or omitted because the model cannot read it, grouped by type
 /// and action.
 #[derive(Clone, Debug, Default)]
-pub(super) struct UnreadableContentSubstitutions(pub(super) Vec<Substitution>);
+pub(super) struct UnreadableContentSubstitutions(pub(super) Vec<ContentSubstitution>);
 
 impl UnreadableContentSubstitutions {
     /// Records that `count` parts of type `kind` were replaced or omitted, the first at the JSON path `param`.
@@ -72,7 +73,7 @@ impl UnreadableContentSubstitutions {
         match same.or((self.0.len() >= SUBSTITUTIONS_MAX).then_some(SUBSTITUTIONS_MAX - 1)) {
             Some(index) => self.0[index].count += count,
             None if count > 0 => {
-                self.0.push(Substitution { r#type, action, param: param.to_owned(), count })
+                self.0.push(ContentSubstitution { r#type, action, param: param.to_owned(), count })
             }
             None => {}
         }
@@ -155,23 +156,23 @@ impl ParsedMessageContent {
     }
 
     /// Converts the content into a message of `role`, which should not be the tool role.
-    pub(super) fn into_turn(self, role: Role) -> ChatTurn {
+    pub(super) fn into_chat_turn(self, role: Role) -> ChatMessage {
         let text = self.texts.join("\n");
         match role {
-            Role::System => ChatTurn::system(text),
-            Role::Assistant => ChatTurn::assistant(text),
-            Role::User | Role::Tool => ChatTurn::user(text).with_images(self.images),
+            Role::System => ChatMessage::system(text),
+            Role::Assistant => ChatMessage::assistant(text),
+            Role::User | Role::Tool => ChatMessage::user(text).with_images(self.images),
         }
     }
 }
 
 /// Builder that converts API messages into a conversation.
 #[derive(Debug)]
-pub(super) struct HistoryBuilder<'r> {
+pub(super) struct ChatHistoryBuilder<'r> {
     documents: &'r ExtractedPdfTexts,
     /// Tools of the request, for resolving `tool_reference` parts.
     tools: &'r [Tool],
-    turns: Vec<ChatTurn>,
+    turns: Vec<ChatMessage>,
     /// Images of the latest tool results. Chat templates accept images only from users, so they go into the next user
     /// message.
     tool_images: Vec<Image>,
@@ -181,7 +182,7 @@ pub(super) struct HistoryBuilder<'r> {
     pub(super) substitutions: UnreadableContentSubstitutions,
 }
 
-impl<'r> HistoryBuilder<'r> {
+impl<'r> ChatHistoryBuilder<'r> {
     pub(super) fn new(documents: &'r ExtractedPdfTexts, tools: &'r [Tool]) -> Self {
         Self {
             documents,
@@ -210,7 +211,12 @@ impl<'r> HistoryBuilder<'r> {
             Value::String(text) => content.texts.push(text),
             Value::Array(parts) => {
                 for (index, part) in parts.into_iter().enumerate() {
-                    self.append_part(&mut content, part, &format!("{json_path}[{index}]"), source)?;
+                    self.append_part_or_placeholder(
+                        &mut content,
+                        part,
+                        &format!("{json_path}[{index}]"),
+                        source,
+                    )?;
                 }
             }
             _ if source == MessageContentOrigin::NewInput => {
@@ -221,7 +227,7 @@ impl<'r> HistoryBuilder<'r> {
             }
             Value::Null => {}
             Value::Object(_) if value["type"].is_string() => {
-                self.append_part(&mut content, value, json_path, source)?
+                self.append_part_or_placeholder(&mut content, value, json_path, source)?
             }
             json => content.texts.push(json.to_string()),
         }
@@ -232,7 +238,7 @@ impl<'r> HistoryBuilder<'r> {
     ///
     /// # Errors
     /// Same as [`Self::parse_content`].
-    pub(super) fn append_part(
+    pub(super) fn append_part_or_placeholder(
         &mut self,
         content: &mut ParsedMessageContent,
         part: Value,
@@ -240,16 +246,16 @@ impl<'r> HistoryBuilder<'r> {
         source: MessageContentOrigin,
     ) -> Result<(), ApiError> {
         let kind = content_part_type(&part);
-        match self.parse_content_part(content, part, json_path, source) {
+        match self.try_append_content_part(content, part, json_path, source) {
             Err(error) if source != MessageContentOrigin::NewInput => {
-                content.texts.push(self.note_for_unsupported_content(&kind, json_path, &error))
+                content.texts.push(self.substitute_placeholder_text(&kind, json_path, &error))
             }
             read => read?,
         }
         Ok(())
     }
 
-    fn parse_content_part(
+    fn try_append_content_part(
         &mut self,
         content: &mut ParsedMessageContent,
         mut part: Value,
@@ -301,7 +307,7 @@ impl<'r> HistoryBuilder<'r> {
                             .documents
                             .text_for_content_part(&part)
                             .map_err(|reason| invalid_field(json_path, reason))?;
-                        self.enforce_expansion_limit(text.len(), json_path)?;
+                        self.count_expanded_bytes_against_limit(text.len(), json_path)?;
                         self.substitutions.record_substitution(
                             &kind,
                             SubstitutionAction::Text,
@@ -316,7 +322,7 @@ impl<'r> HistoryBuilder<'r> {
                 content.images.append(&mut document.images);
             }
             "tool_reference" => {
-                self.enforce_expansion_limit(0, json_path)?;
+                self.count_expanded_bytes_against_limit(0, json_path)?;
                 let tool = self.tools.iter().find(|it| part["tool_name"] == it.name);
                 let Tool { name, description, parameters } = tool.ok_or_else(|| {
                     invalid_field(json_path, "the request does not define this tool")
@@ -324,7 +330,7 @@ impl<'r> HistoryBuilder<'r> {
                 let definition =
                     json!({ "name": name, "description": description, "parameters": parameters });
                 let text = format!("[Tool that can now be called] {definition}");
-                self.enforce_expansion_limit(text.len(), json_path)?;
+                self.count_expanded_bytes_against_limit(text.len(), json_path)?;
                 content.texts.push(text);
             }
             _ => content.texts.push(self.extract_fallback_text(&part, json_path)?),
@@ -332,7 +338,11 @@ impl<'r> HistoryBuilder<'r> {
         Ok(())
     }
 
-    fn enforce_expansion_limit(&mut self, bytes: usize, field_path: &str) -> Result<(), ApiError> {
+    fn count_expanded_bytes_against_limit(
+        &mut self,
+        bytes: usize,
+        field_path: &str,
+    ) -> Result<(), ApiError> {
         self.expanded_bytes += bytes;
         if self.expanded_bytes > EXPANDED_BYTES_MAX {
             return Err(invalid_field(
@@ -370,7 +380,7 @@ impl<'r> HistoryBuilder<'r> {
         field_path: &str,
     ) -> Result<String, ApiError> {
         let (kind, mut texts) = (content_part_type(part), Vec::new());
-        collect_texts(part, &mut texts);
+        collect_model_readable_strings(part, &mut texts);
         if texts.is_empty() {
             return Err(invalid_field(
                 format!("{field_path}.type"),
@@ -383,21 +393,21 @@ impl<'r> HistoryBuilder<'r> {
 
     /// Returns the placeholder text that replaces unsupported content of type `kind`, with `error` as the reason, and
     /// records the replacement.
-    pub(super) fn note_for_unsupported_content(
+    pub(super) fn substitute_placeholder_text(
         &mut self,
         kind: &str,
         field_path: &str,
         error: &ApiError,
     ) -> String {
         self.substitutions.record_substitution(kind, SubstitutionAction::Note, field_path, 1);
-        format!("[{kind} left out: {}]", error.message_and_extra().0)
+        format!("[{kind} left out: {}]", error.message_and_extra_body_fields().0)
     }
 
     /// Appends a message of any role except the tool role.
-    pub(super) fn push(&mut self, mut turn: ChatTurn) {
+    pub(super) fn push(&mut self, mut turn: ChatMessage) {
         let images = take(&mut self.tool_images);
         if !images.is_empty() {
-            let mut shown = ChatTurn::user("").with_images(images);
+            let mut shown = ChatMessage::user("").with_images(images);
             if turn.role() == Role::User {
                 shown.append(turn);
                 turn = shown;
@@ -409,7 +419,7 @@ impl<'r> HistoryBuilder<'r> {
     }
 
     /// Adds the reasoning, the text or a tool call of an assistant, for APIs that send each as an item of its own.
-    pub(super) fn append_to_assistant_turn(&mut self, turn: ChatTurn) {
+    pub(super) fn append_to_assistant_turn(&mut self, turn: ChatMessage) {
         match self.turns.last_mut() {
             Some(last)
                 if last.role() == Role::Assistant
@@ -424,8 +434,8 @@ impl<'r> HistoryBuilder<'r> {
     /// Adds `text` to the last message, so that nothing comes between a tool call and its result.
     pub(super) fn append_to_last_message(&mut self, text: String) {
         match self.turns.last_mut() {
-            Some(last) if last.role() != Role::System => last.append(ChatTurn::user(text)),
-            _ => self.push(ChatTurn::user(text)),
+            Some(last) if last.role() != Role::System => last.append(ChatMessage::user(text)),
+            _ => self.push(ChatMessage::user(text)),
         }
     }
 
@@ -440,7 +450,7 @@ impl<'r> HistoryBuilder<'r> {
             result.texts.push("[Image: see the next message.]".to_owned());
         }
         self.tool_images.append(&mut result.images);
-        self.turns.push(ChatTurn::tool_result(call_id, result.texts.join("\n")));
+        self.turns.push(ChatMessage::tool_result(call_id, result.texts.join("\n")));
     }
 
     /// Returns a request that contains only the conversation, and the substitutions that were made.
@@ -451,7 +461,7 @@ impl<'r> HistoryBuilder<'r> {
         mut self,
     ) -> Result<(RawInferenceRequest, UnreadableContentSubstitutions), RequestError> {
         if !self.tool_images.is_empty() {
-            self.push(ChatTurn::user(""));
+            self.push(ChatMessage::user(""));
         }
         // A prefill is only text.
         if self.turns.last().is_some_and(|it| !it.reasoning().is_empty()) {
@@ -493,7 +503,7 @@ pub(super) fn take_string(
 }
 
 /// Recursively collects the strings under the keys that the APIs use for model-readable text.
-fn collect_texts<'v>(value: &'v Value, texts: &mut Vec<&'v str>) {
+fn collect_model_readable_strings<'v>(value: &'v Value, texts: &mut Vec<&'v str>) {
     const KEYS: [&str; 13] = [
         "name",
         "arguments",
@@ -511,10 +521,13 @@ fn collect_texts<'v>(value: &'v Value, texts: &mut Vec<&'v str>) {
     ];
     match value {
         Value::String(text) if !text.is_empty() && !text.starts_with("data:") => texts.push(text),
-        Value::Array(values) => values.iter().for_each(|it| collect_texts(it, texts)),
-        Value::Object(fields) => {
-            KEYS.iter().filter_map(|key| fields.get(*key)).for_each(|it| collect_texts(it, texts))
+        Value::Array(values) => {
+            values.iter().for_each(|it| collect_model_readable_strings(it, texts))
         }
+        Value::Object(fields) => KEYS
+            .iter()
+            .filter_map(|key| fields.get(*key))
+            .for_each(|it| collect_model_readable_strings(it, texts)),
         _ => {}
     }
 }

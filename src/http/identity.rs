@@ -118,8 +118,8 @@ pub(super) async fn list(
 
 /// Request to make a key in the keystore the node's active signing key.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
-pub(super) struct ActivateRequest {
+#[schema(as = ActivateRequest, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
+pub(super) struct ActivateIdentityRequest {
     /// Node id of the key.
     #[schema(value_type = NodeIdHex)]
     node_id: String,
@@ -129,7 +129,7 @@ pub(super) struct ActivateRequest {
 #[utoipa::path(
     post,
     path = "/api/v1/identity/activate",
-    request_body = ActivateRequest,
+    request_body = ActivateIdentityRequest,
     responses(
         (status = 200, body = IdentityResponse),
         (status = 404, description = "Key not found in the keystore."),
@@ -139,7 +139,7 @@ pub(super) struct ActivateRequest {
 pub(super) async fn activate(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<ActivateRequest>,
+    JsonBody(request): JsonBody<ActivateIdentityRequest>,
 ) -> Result<Json<IdentityResponse>, ApiError> {
     let id = NodeId::from_hex(&request.node_id).map_err(|error| {
         ApiError::bad_request("INVALID_NODE_ID", error.to_string()).with_details("$.node_id")
@@ -149,8 +149,8 @@ pub(super) async fn activate(
 
 /// Options for a key rotation.
 #[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(examples(json!({ "label": "laptop, since 2026" })))]
-pub(super) struct RotateRequest {
+#[schema(as = RotateRequest, examples(json!({ "label": "laptop, since 2026" })))]
+pub(super) struct RotateIdentityRequest {
     /// Label for the new key. Default: the label of the old key.
     #[schema(value_type = Option<LabelText>)]
     label: Option<String>,
@@ -162,7 +162,7 @@ pub(super) struct RotateRequest {
 #[utoipa::path(
     post,
     path = "/api/v1/identity/rotate",
-    request_body = Option<RotateRequest>,
+    request_body = Option<RotateIdentityRequest>,
     responses(
         (status = 200, body = IdentityWithRotation),
         (status = 409, description = "The keystore is full."),
@@ -171,7 +171,7 @@ pub(super) struct RotateRequest {
 pub(super) async fn rotate(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    OptionalBody(request): OptionalBody<RotateRequest>,
+    OptionalBody(request): OptionalBody<RotateIdentityRequest>,
 ) -> Result<Json<IdentityWithRotation>, ApiError> {
     let at_ms = clock::now_ms();
     let rotated = app.handles.identity.rotate(deadline, request.label.clone(), at_ms).await??;
@@ -247,7 +247,7 @@ pub(super) async fn sign(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<SignRequest>,
 ) -> Result<Json<MessageSignature>, ApiError> {
-    let message = text_or_bytes("message", request.message, request.message_b64)?;
+    let message = decode_text_or_base64_field("message", request.message, request.message_b64)?;
     let key_use = if request.raw == Some(true) {
         SignaturePurpose::RawMessage
     } else {
@@ -319,7 +319,7 @@ pub(super) async fn verify(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<SignatureVerifyRequest>,
 ) -> Result<Json<SignatureVerdict>, ApiError> {
-    let message = text_or_bytes("message", request.message, request.message_b64)?;
+    let message = decode_text_or_base64_field("message", request.message, request.message_b64)?;
     let claim = UnverifiedSignature {
         message,
         signature: request.signature,
@@ -337,7 +337,7 @@ pub(super) async fn verify(
 ///
 /// # Errors
 /// 422 if neither is given; 400 if both are given or the base64 is invalid.
-pub(super) fn text_or_bytes(
+pub(super) fn decode_text_or_base64_field(
     name: &str,
     text: Option<String>,
     base64: Option<String>,
@@ -370,7 +370,7 @@ mod tests {
     fn bytes_come_as_text_or_as_base64_but_not_as_both() {
         let owned = |text: &str| Some(text.to_owned());
         let told = |text, base64| {
-            let bytes = text_or_bytes("message", text, base64);
+            let bytes = decode_text_or_base64_field("message", text, base64);
             bytes.map_err(|error| (error.status().as_u16(), error.code()))
         };
         assert_eq!(told(owned("\u{6f22}"), None).unwrap(), "\u{6f22}".as_bytes());

@@ -10,7 +10,7 @@ use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawInferenceRequest};
 use bizra_domain::inference::{InferenceRequest, ModelInfo, Tier};
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_gates::profile::Gate;
-use bizra_proof::answer::AttemptSummary;
+use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
@@ -23,7 +23,8 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder, sse_event,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
+    sse_event,
 };
 use crate::http::openapi::events;
 use crate::http::openapi::forms::{
@@ -64,7 +65,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 pub(super) struct InferenceGenerateRequest {
     /// Prompt and routing options.
     #[serde(flatten)]
-    prompt: PromptRequest,
+    prompt: PromptWithRoutingOptions,
     /// Sampling and output parameters.
     #[serde(flatten)]
     generation: GenerationParameters,
@@ -73,7 +74,7 @@ pub(super) struct InferenceGenerateRequest {
 /// A prompt with its routing options.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[schema(as = InferencePrompt, examples(json!({ "prompt": "The function returns" })))]
-pub(super) struct PromptRequest {
+pub(super) struct PromptWithRoutingOptions {
     /// Prompt text; must not be blank. The combined length of `prompt` and `system` is limited.
     #[schema(pattern = "\\S")]
     prompt: String,
@@ -130,7 +131,7 @@ pub(super) struct GeneratedAnswer {
     /// Whether a lower tier than the requested one served the request.
     pub(super) degraded: bool,
     /// The backends that were tried, in order.
-    pub(super) attempts: Vec<AttemptSummary>,
+    pub(super) attempts: Vec<BackendAttemptSummary>,
     /// Number of prompt tokens.
     pub(super) prompt_tokens: usize,
     /// Number of generated tokens.
@@ -171,7 +172,7 @@ pub(super) struct GeneratedAnswer {
 
 /// Returns the scores that a caller may want to act on, by checked part and gate: those of failed gates, and that of the
 /// moderation model.
-fn failed_and_moderation_scores(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
+fn reportable_gate_scores(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
     let mut scores = GateScores::new();
     for (part, receipt) in receipts {
         for verdict in receipt.verdicts().iter().filter(|it| !it.passed || it.gate == Gate::Meaning)
@@ -187,8 +188,8 @@ fn failed_and_moderation_scores(receipts: &[(&'static str, GateCheckReceipt)]) -
 /// Gate scores from 0 to 1, by checked part (such as `input`) and gate.
 pub(super) type GateScores = BTreeMap<&'static str, BTreeMap<&'static str, f64>>;
 
-impl From<FinishedAnswer> for GeneratedAnswer {
-    fn from(FinishedAnswer { answer, edits }: FinishedAnswer) -> Self {
+impl From<AnswerWithRequestChanges> for GeneratedAnswer {
+    fn from(AnswerWithRequestChanges { answer, edits }: AnswerWithRequestChanges) -> Self {
         let preferences = edits.preferences;
         let generated = answer.generated;
         let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
@@ -201,7 +202,7 @@ impl From<FinishedAnswer> for GeneratedAnswer {
             tier: answer.tier.as_str(),
             requested_tier: answer.requested_tier.map(Tier::as_str),
             degraded: answer.is_degraded,
-            attempts: answer.attempts.iter().map(AttemptSummary::from).collect(),
+            attempts: answer.attempts.iter().map(BackendAttemptSummary::from).collect(),
             prompt_tokens: generated.prompt_tokens,
             completion_tokens: generated.completion_tokens,
             tokens_estimated: generated.is_estimated,
@@ -211,7 +212,7 @@ impl From<FinishedAnswer> for GeneratedAnswer {
             ttft_ms: duration_to_ms(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
-            scores: failed_and_moderation_scores(&answer.receipts),
+            scores: reportable_gate_scores(&answer.receipts),
             salt: answer.salt,
             envelope: answer.envelope.json,
         }
@@ -250,8 +251,8 @@ pub(super) async fn generate(
     generation.generate_response(parse_request(&Value::Object(body))?, encoder).await
 }
 
-pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
-    let request: PromptRequest = deserialize_value(body)?;
+pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {
+    let request: PromptWithRoutingOptions = deserialize_value(body)?;
     let raw = RawInferenceRequest {
         prompt: request.prompt,
         system: request.system,
@@ -260,14 +261,14 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
         ..RawInferenceRequest::default()
     };
     let raw = GenerationParameters::from_request_body(body, &[])?.apply_to(raw)?;
-    Ok(ParsedRequest {
+    Ok(ParsedGenerationRequest {
         // Clients of the native API set `max_tokens` to the length that they actually want.
         raw: RawInferenceRequest { expected_tokens: raw.max_tokens, ..raw },
         is_stream: request.stream.unwrap_or(false),
         count: 1,
         backend: request.backend,
         preferences_of: request.preferences_of.map(|subject| ("$.preferences_of", subject)),
-        ..ParsedRequest::default()
+        ..ParsedGenerationRequest::default()
     })
 }
 
@@ -278,7 +279,7 @@ struct NativeApiEncoder {
 }
 
 impl ResponseEncoder for NativeApiEncoder {
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         JsonText::from_serializable(&GeneratedAnswer::from(finished))
     }
 
@@ -290,7 +291,7 @@ impl ResponseEncoder for NativeApiEncoder {
         sse_event(Some("token"), &json!({ "text": text }))
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         sse_event(Some("done"), &self.encode(finished))
     }
 
@@ -414,8 +415,8 @@ pub(super) async fn models(
 
 /// Request to recommend a backend tier (`edge`, `local` or `pool`) for a prompt.
 #[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "prompt": "Prove that there are infinitely many primes." })))]
-pub(super) struct TierRequest {
+#[schema(as = TierRequest, examples(json!({ "prompt": "Prove that there are infinitely many primes." })))]
+pub(super) struct RecommendTierRequest {
     /// Prompt text; must not be blank.
     #[schema(pattern = "\\S")]
     prompt: String,
@@ -435,7 +436,7 @@ pub(super) struct TierRequest {
     "reasoning": "asks for a proof",
     "available": ["Edge"],
 })))]
-pub(super) struct TierResponse {
+pub(super) struct RecommendTierResponse {
     /// Recommended tier.
     #[schema(value_type = TierName)]
     recommended_tier: &'static str,
@@ -455,14 +456,14 @@ pub(super) struct TierResponse {
 #[utoipa::path(
     post,
     path = "/api/v1/inference/tier",
-    request_body = TierRequest,
-    responses((status = 200, body = TierResponse)),
+    request_body = RecommendTierRequest,
+    responses((status = 200, body = RecommendTierResponse)),
 )]
 pub(super) async fn recommend_tier(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<TierRequest>,
-) -> Result<Json<TierResponse>, ApiError> {
+    JsonBody(request): JsonBody<RecommendTierRequest>,
+) -> Result<Json<RecommendTierResponse>, ApiError> {
     let raw = RawInferenceRequest {
         prompt: request.prompt,
         max_tokens: request.max_tokens,
@@ -474,7 +475,7 @@ pub(super) async fn recommend_tier(
         .inference
         .recommend(deadline, prompt, max_tokens, request.latency_sensitive.unwrap_or(false))
         .await?;
-    Ok(Json(TierResponse {
+    Ok(Json(RecommendTierResponse {
         recommended_tier: recommendation.tier.as_str(),
         complexity: recommendation.complexity,
         reasoning: recommendation.reasoning,
@@ -487,11 +488,11 @@ mod tests {
     use bizra_domain::inference::request::RequestLimits;
 
     use super::*;
-    use crate::http::body::from_json;
+    use crate::http::body::deserialize_request_body;
     use crate::http::error_shape::ErrorFormat;
 
     fn parsed(text: &str) -> Result<InferenceRequest, (u16, &'static str, Value)> {
-        from_json::<Value>(ErrorFormat::Native, text.as_bytes())
+        deserialize_request_body::<Value>(ErrorFormat::Native, text.as_bytes())
             .and_then(|body| Ok(parse_request(&body)?.raw.validate(&RequestLimits::default())?))
             .map_err(|error| {
                 (error.status().as_u16(), error.code(), error.to_json("")["details"].clone())

@@ -15,9 +15,10 @@ use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder, sse_event,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
+    sse_event,
 };
-use crate::http::openai::shape::{CompletionResponseFields, OpenAiProof};
+use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
 use crate::http::parameters::GenerationParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -86,7 +87,7 @@ pub(in crate::http) struct InfillResponse {
     ignored: Vec<&'static str>,
     /// Vendor field with the signed envelope that proves the answer; `null` if nothing was generated.
     #[schema(required)]
-    bizra: Option<OpenAiProof>,
+    bizra: Option<BizraResponseMetadata>,
 }
 
 /// Fills in the text between a prefix and a suffix, for llama.cpp's clients.
@@ -121,7 +122,7 @@ pub(super) async fn infill(
     generation.generate_response(parsed, InfillEncoder { ignored }).await
 }
 
-pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
+pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {
     let request: InfillRequest = deserialize_value(body)?;
     let common =
         GenerationParameters::from_request_body(body, &[&IGNORED[..], &["n_predict"]].concat())?;
@@ -143,7 +144,7 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedRequest, ApiError> {
         max_tokens: request.n_predict.map(i64::from).or(raw.max_tokens),
         ..raw
     };
-    Ok(ParsedRequest::with_compat_defaults(raw, request.model, request.stream))
+    Ok(ParsedGenerationRequest::with_compat_defaults(raw, request.model, request.stream))
 }
 
 #[derive(Debug)]
@@ -152,7 +153,7 @@ struct InfillEncoder {
 }
 
 impl InfillEncoder {
-    fn build_response(&self, finished: FinishedAnswer) -> InfillResponse {
+    fn build_response(&self, finished: AnswerWithRequestChanges) -> InfillResponse {
         let has_matched = finished.answer.generated.stop_sequence.is_some();
         let parts = CompletionResponseFields::from(finished);
         InfillResponse {
@@ -175,7 +176,7 @@ impl InfillEncoder {
 }
 
 impl ResponseEncoder for InfillEncoder {
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         JsonText::from_serializable(&self.build_response(finished))
     }
 
@@ -187,7 +188,7 @@ impl ResponseEncoder for InfillEncoder {
         sse_event(None, &json!({ "content": text, "stop": false }))
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         sse_event(
             None,
             &json!(InfillResponse { content: String::new(), ..self.build_response(finished) }),

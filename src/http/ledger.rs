@@ -13,7 +13,9 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::ledger::{CreatedKey, KeyStatus, LedgerError, MemberBalance, UsageReport};
+use crate::messages::ledger::{
+    ApiKeyStatus, CreatedApiKey, LedgerError, MemberBalance, UsageReport,
+};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -45,32 +47,32 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// The API keys of a node.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "keys": [] })))]
-struct KeyList {
+#[schema(as = KeyList, examples(json!({ "keys": [] })))]
+struct ApiKeyList {
     /// API keys, at most 4,096.
-    keys: Vec<KeyStatus>,
+    keys: Vec<ApiKeyStatus>,
 }
 
 /// Lists the API keys, without their secrets.
-#[utoipa::path(get, path = "/api/v1/keys", responses((status = 200, body = KeyList)))]
+#[utoipa::path(get, path = "/api/v1/keys", responses((status = 200, body = ApiKeyList)))]
 async fn list_api_keys(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<KeyList>, ApiError> {
-    Ok(Json(KeyList { keys: app.handles.ledger.keys(deadline).await? }))
+) -> Result<Json<ApiKeyList>, ApiError> {
+    Ok(Json(ApiKeyList { keys: app.handles.ledger.keys(deadline).await? }))
 }
 
 /// Returns the limits and usage of the calling API key.
 #[utoipa::path(
     get,
     path = "/api/v1/key",
-    responses((status = 200, body = KeyStatus), (status = 404, description = "The request has no API key.")),
+    responses((status = 200, body = ApiKeyStatus), (status = 404, description = "The request has no API key.")),
 )]
 async fn current_key(
     State(app): State<AppState>,
     IdentifiedClient(client): IdentifiedClient,
-) -> Result<Json<KeyStatus>, ApiError> {
-    let key = app.handles.accounts.budgets().key_of(client).cloned();
+) -> Result<Json<ApiKeyStatus>, ApiError> {
+    let key = app.handles.accounts.budgets().key_for_client(client).cloned();
     Ok(Json(
         app.handles
             .accounts
@@ -94,14 +96,14 @@ struct ApiKeyPathParams {
     path = "/api/v1/keys/{name}",
     params(ApiKeyPathParams),
     request_body = ApiKeyLimits,
-    responses((status = 200, body = CreatedKey), (status = 409, description = "The name is taken, or there are too many keys.")),
+    responses((status = 200, body = CreatedApiKey), (status = 409, description = "The name is taken, or there are too many keys.")),
 )]
 async fn create_api_key(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
     JsonBody(terms): JsonBody<ApiKeyLimits>,
-) -> Result<Json<CreatedKey>, ApiError> {
+) -> Result<Json<CreatedApiKey>, ApiError> {
     Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, terms).await??))
 }
 
@@ -114,7 +116,7 @@ async fn create_api_key(
     params(ApiKeyPathParams),
     request_body = ApiKeyLimits,
     responses(
-        (status = 200, body = KeyStatus),
+        (status = 200, body = ApiKeyStatus),
         (status = 404, description = "API key not found."),
         (status = 409, description = "The member already has another key."),
     ),
@@ -124,7 +126,7 @@ async fn replace_key_limits(
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
     JsonBody(terms): JsonBody<ApiKeyLimits>,
-) -> Result<Json<KeyStatus>, ApiError> {
+) -> Result<Json<ApiKeyStatus>, ApiError> {
     Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, terms).await??))
 }
 
@@ -135,13 +137,13 @@ async fn replace_key_limits(
     post,
     path = "/api/v1/keys/{name}/confirm",
     params(ApiKeyPathParams),
-    responses((status = 200, body = KeyStatus), (status = 404, description = "API key not found.")),
+    responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
 async fn reactivate_key(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-) -> Result<Json<KeyStatus>, ApiError> {
+) -> Result<Json<ApiKeyStatus>, ApiError> {
     Ok(Json(app.handles.ledger.confirm_key(deadline, path?.0.name).await??))
 }
 
@@ -152,13 +154,13 @@ async fn reactivate_key(
     delete,
     path = "/api/v1/keys/{name}",
     params(ApiKeyPathParams),
-    responses((status = 200, body = KeyStatus), (status = 404, description = "API key not found.")),
+    responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
 async fn revoke_api_key(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-) -> Result<Json<KeyStatus>, ApiError> {
+) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
     app.auth.notify_revocation();
     Ok(Json(revoked))
@@ -192,19 +194,19 @@ async fn usage_report(
 
 /// Tokens of inference that this node and each other federation member have served for each other.
 #[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "members": [] })))]
-struct PoolBalance {
+#[schema(as = PoolBalance, examples(json!({ "members": [] })))]
+struct MemberUsageBalances {
     /// Tokens served to and received from each other member.
     members: Vec<MemberBalance>,
 }
 
 /// Returns the usage that this node and each member have served for each other.
-#[utoipa::path(get, path = "/api/v1/pool/balance", responses((status = 200, body = PoolBalance)))]
+#[utoipa::path(get, path = "/api/v1/pool/balance", responses((status = 200, body = MemberUsageBalances)))]
 async fn peer_usage_balances(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<PoolBalance>, ApiError> {
-    Ok(Json(PoolBalance { members: app.handles.ledger.balances(deadline).await?? }))
+) -> Result<Json<MemberUsageBalances>, ApiError> {
+    Ok(Json(MemberUsageBalances { members: app.handles.ledger.balances(deadline).await?? }))
 }
 
 impl From<LedgerError> for ApiError {

@@ -52,7 +52,8 @@ pub(super) struct McpRequest {
 
 /// A JSON-RPC 2.0 response.
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct McpAnswer {
+#[schema(as = McpAnswer)]
+pub(super) struct McpResponse {
     /// Always `2.0`.
     jsonrpc: &'static str,
     /// Id of the request.
@@ -75,7 +76,7 @@ pub(super) struct McpAnswer {
     post,
     path = "/api/v1/mcp",
     request_body = McpRequest,
-    responses((status = 200, body = McpAnswer), (status = 202, description = "The notification was accepted.")),
+    responses((status = 200, body = McpResponse), (status = 202, description = "The notification was accepted.")),
 )]
 pub(super) async fn mcp(
     generation: GenerationRequestContext,
@@ -85,7 +86,7 @@ pub(super) async fn mcp(
     let is_stateless = match uses_stateless_protocol(&headers, &request) {
         Ok(is_stateless) => is_stateless,
         Err(error) => {
-            let answer = McpAnswer {
+            let answer = McpResponse {
                 jsonrpc: "2.0",
                 id: request.id.unwrap_or_default(),
                 result: None,
@@ -121,9 +122,9 @@ pub(super) async fn mcp(
                 Err((INVALID_PARAMS, "no such tool"))
             }
             // Returned as a tool result, so that the model sees the reason.
-            Err(error) => {
-                Ok(json!({ "content": content(error.message_and_extra().0), "isError": true }))
-            }
+            Err(error) => Ok(
+                json!({ "content": content(error.message_and_extra_body_fields().0), "isError": true }),
+            ),
         },
         _ => Err((METHOD_NOT_FOUND, "method not found; this server supports only tools")),
     };
@@ -135,7 +136,7 @@ pub(super) async fn mcp(
         }
     }
     let error = outcome.as_ref().err().map(|(code, text)| json!({ "code": code, "message": text }));
-    Ok(Json(McpAnswer { jsonrpc: "2.0", id, result: outcome.ok(), error }).into_response())
+    Ok(Json(McpResponse { jsonrpc: "2.0", id, result: outcome.ok(), error }).into_response())
 }
 
 /// Returns whether a request uses the newest, stateless revision of MCP. Its headers must then match its body, since
@@ -178,7 +179,7 @@ fn uses_stateless_protocol(headers: &HeaderMap, request: &McpRequest) -> Result<
 
 /// The arguments of the tool `generate`.
 #[derive(Debug, Deserialize)]
-struct GenerateArguments {
+struct GenerateToolArguments {
     prompt: String,
     model: Option<String>,
     max_tokens: Option<i64>,
@@ -211,7 +212,7 @@ async fn call_tool(
     if name != "generate" {
         return Ok(app.handles.agents.call_tool(deadline, name, arguments, None).await??);
     }
-    let GenerateArguments { prompt, model, max_tokens } = deserialize_value(&arguments)?;
+    let GenerateToolArguments { prompt, model, max_tokens } = deserialize_value(&arguments)?;
     let raw = RawInferenceRequest {
         prompt,
         model,

@@ -69,7 +69,7 @@ pub(super) struct MetricsText {
 }
 
 /// Cache of the latest scrape, or of its error.
-pub(super) type LastScrape = SingleFlight<Result<MetricsText, String>>;
+pub(super) type MetricsScrapeCache = SingleFlight<Result<MetricsText, String>>;
 
 async fn collect_and_encode(app: &AppState, deadline: Deadline) -> Result<MetricsText, String> {
     let tree = app.handles.supervisor.tree(deadline.capped_to_timeout(TREE_TIMEOUT)).await;
@@ -82,7 +82,10 @@ async fn collect_and_encode(app: &AppState, deadline: Deadline) -> Result<Metric
     let metrics = app.metrics.clone();
     let encode = move || {
         let text = metrics.encode().map_err(|error| error.to_string())?;
-        Ok(MetricsText { prometheus: to_prometheus(&text).into(), open_metrics: text.into() })
+        Ok(MetricsText {
+            prometheus: open_metrics_to_prometheus_text(&text).into(),
+            open_metrics: text.into(),
+        })
     };
     tokio::task::spawn_blocking(encode).await.map_err(|error| error.to_string())?
 }
@@ -102,7 +105,7 @@ fn wants_open_metrics(headers: &HeaderMap) -> bool {
 
 /// Converts OpenMetrics text to the Prometheus text format 0.0.4: counters and infos are declared under their sample
 /// names, and the `UNIT` and `EOF` lines are dropped.
-fn to_prometheus(open_metrics: &str) -> String {
+fn open_metrics_to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help: Option<&str> = None;
     for line in open_metrics.lines() {
@@ -166,7 +169,7 @@ mod tests {
                     build_info{version=\"1\"} 1\n\
                     # EOF\n";
         assert_eq!(
-            to_prometheus(open),
+            open_metrics_to_prometheus_text(open),
             "# HELP http_requests_total Requests answered, by kind.\n\
              # TYPE http_requests_total counter\n\
              http_requests_total{status=\"200\"} 3\n\

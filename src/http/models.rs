@@ -174,7 +174,7 @@ pub(super) async fn verify(
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = ModelRemoveRequest,
     examples(json!({ "name": "smollm2-135m-instruct", "force": false })))]
-pub(super) struct RemoveRequest {
+pub(super) struct RemoveModelRequest {
     /// Model name.
     #[schema(value_type = ModelName)]
     name: String,
@@ -203,7 +203,7 @@ pub(super) struct RemoveModelResponse {
 #[utoipa::path(
     post,
     path = "/api/v1/models/remove",
-    request_body = RemoveRequest,
+    request_body = RemoveModelRequest,
     responses(
         (status = 200, body = RemoveModelResponse),
         (status = 404, description = "Model not found on this machine."),
@@ -213,7 +213,7 @@ pub(super) struct RemoveModelResponse {
 pub(super) async fn remove(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<RemoveRequest>,
+    JsonBody(request): JsonBody<RemoveModelRequest>,
 ) -> Result<Json<RemoveModelResponse>, ApiError> {
     let name = parse_model_name(&request.name)?;
     let is_forced = request.force;

@@ -13,7 +13,7 @@ use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::{RawInferenceRequest, validate_logprobs};
 use bizra_domain::inference::route::find_model;
-use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{KeepAlive, ModelInfo, ModelLoadOptions};
 use bizra_domain::model_store::PullStage;
 use bizra_domain::model_store::pulls::{PullInfo, PullState};
@@ -36,15 +36,15 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
 };
 use crate::http::history::{
-    HistoryBuilder, MessageContentOrigin, ParsedMessageContent, UnreadableContentSubstitutions,
+    ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, UnreadableContentSubstitutions,
     trailing_user_message_index,
 };
 use crate::http::models::parse_model_name;
-use crate::http::openai::embeddings::{EmbeddingOptions, EncoderResponseMetadata, parse_inputs};
-use crate::http::openai::logprobs::{ChatLogprobs, logprob_entries as listed_logprobs};
+use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbeddingOptions, parse_inputs};
+use crate::http::openai::logprobs::{ChatLogprobOptions, logprob_entries as listed_logprobs};
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionResponseFields;
 use crate::http::openai::tools::OpenAiFunction;
@@ -79,7 +79,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 }
 
 /// Turns a 401 for the `ollama` CLI into a 403 with advice. The CLI sends no token and hides the body of a 401.
-pub(super) fn explain_unauthorized(error: ApiError, headers: &HeaderMap) -> ApiError {
+pub(super) fn rewrite_401_for_ollama_cli(error: ApiError, headers: &HeaderMap) -> ApiError {
     let is_cli = headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"ollama/"));
     if !is_cli || error.status() != StatusCode::UNAUTHORIZED {
         return error;
@@ -95,7 +95,7 @@ const VERSION: &str = "0.35.0";
 /// Model, sampling and output options shared by chat and generate requests.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OllamaOptions)]
-pub(in crate::http) struct OllamaOptions {
+pub(in crate::http) struct OllamaCommonRequestFields {
     /// Model name, or `auto` to let the node choose.
     model: Option<String>,
     /// Sampling options such as `temperature`, `num_predict`, `seed` and `stop`. Of the runtime options, only `num_ctx`
@@ -119,7 +119,7 @@ pub(in crate::http) struct OllamaOptions {
     keep_alive: Value,
     /// Log probability options. Results are returned in the final line.
     #[serde(flatten)]
-    logprobs: ChatLogprobs,
+    logprobs: ChatLogprobOptions,
 }
 
 /// Ollama chat request.
@@ -138,7 +138,7 @@ pub(in crate::http) struct ChatRequest {
     tools: Option<Vec<OllamaTool>>,
     /// Generation options.
     #[serde(flatten)]
-    options: OllamaOptions,
+    options: OllamaCommonRequestFields,
 }
 
 /// Definition of a tool that the model may call, in Ollama's format.
@@ -161,7 +161,7 @@ pub(in crate::http) struct OllamaMessage {
     thinking: Option<String>,
     /// Tool calls of an assistant message.
     #[schema(value_type = Option<Vec<AnyJson>>)]
-    tool_calls: Option<Vec<OllamaCall>>,
+    tool_calls: Option<Vec<OllamaMessageToolCall>>,
     /// ID of the tool call that this tool result belongs to.
     tool_call_id: Option<String>,
     /// Name of the tool that produced this result. Without it and `tool_call_id`, the result is matched to the first
@@ -173,7 +173,8 @@ pub(in crate::http) struct OllamaMessage {
 
 /// Tool call of an assistant message, in Ollama's format.
 #[derive(Debug, Deserialize, ToSchema)]
-pub(in crate::http) struct OllamaCall {
+#[schema(as = OllamaCall)]
+pub(in crate::http) struct OllamaMessageToolCall {
     /// Optional ID of the call.
     id: Option<String>,
     /// Function name and arguments.
@@ -210,14 +211,14 @@ pub(in crate::http) struct GenerateRequest {
     suffix: Option<String>,
     /// Generation options.
     #[serde(flatten)]
-    options: OllamaOptions,
+    options: OllamaCommonRequestFields,
 }
 
 /// Ollama chat or generate response, or the final line of a stream.
 #[derive(Debug, ToSchema)]
 #[schema(as = OllamaAnswer)]
 #[expect(dead_code, reason = "schema-only type for the JSON that `OllamaEncoder` builds")]
-pub(in crate::http) struct OllamaAnswer {
+pub(in crate::http) struct OllamaCompletionResponse {
     /// Model that generated the answer.
     model: String,
     /// Creation time (RFC 3339).
@@ -246,7 +247,7 @@ pub(in crate::http) struct OllamaAnswer {
     path = "/api/chat",
     request_body = ChatRequest,
     responses(
-        (status = 200, content((OllamaAnswer = "application/json"), ("application/x-ndjson"))),
+        (status = 200, content((OllamaCompletionResponse = "application/json"), ("application/x-ndjson"))),
         (status = 403, description = "The gates rejected the messages or the answer, or the host or origin \
                                       is not allowed."),
         (status = 404, description = "Model not found."),
@@ -267,7 +268,9 @@ pub(super) async fn chat(
 }
 
 /// Parses the body of a chat or generate request without serving it.
-pub(super) fn parse_any_request(body: Value) -> Result<ParsedRequest, ApiError> {
+pub(super) fn parse_chat_or_generate_request(
+    body: Value,
+) -> Result<ParsedGenerationRequest, ApiError> {
     let converted = match body.get("messages") {
         Some(_) => convert_chat_request(parse_request(body)?),
         None => convert_generate_request(parse_request(body)?),
@@ -275,13 +278,15 @@ pub(super) fn parse_any_request(body: Value) -> Result<ParsedRequest, ApiError> 
     Ok(converted?.0)
 }
 
-fn convert_chat_request(request: ChatRequest) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
+fn convert_chat_request(
+    request: ChatRequest,
+) -> Result<(ParsedGenerationRequest, OllamaEncoder), ApiError> {
     let (documents, new_input) = (
         ExtractedPdfTexts::default(),
         trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str())),
     );
     // Tool results without a call ID are matched to pending calls in order.
-    let (mut history, mut open) = (HistoryBuilder::new(&documents, &[]), VecDeque::new());
+    let (mut history, mut open) = (ChatHistoryBuilder::new(&documents, &[]), VecDeque::new());
     for (index, message) in request.messages.into_iter().enumerate() {
         message.append_to_history(
             &mut history,
@@ -294,7 +299,7 @@ fn convert_chat_request(request: ChatRequest) -> Result<(ParsedRequest, OllamaEn
         history.finish().map_err(|error| rewrite_error_field_path(error.into(), false))?;
     let tools = request.tools.into_iter().flatten().map(|tool| Tool::from(tool.function));
     let raw = RawInferenceRequest { tools: tools.collect(), ..raw };
-    request.options.apply_to(raw, substitutions, false)
+    request.options.into_request_and_encoder(raw, substitutions, false)
 }
 
 /// Generates a completion for a prompt (Ollama API).
@@ -303,7 +308,7 @@ fn convert_chat_request(request: ChatRequest) -> Result<(ParsedRequest, OllamaEn
     path = "/api/generate",
     request_body = GenerateRequest,
     responses(
-        (status = 200, content((OllamaAnswer = "application/json"), ("application/x-ndjson"))),
+        (status = 200, content((OllamaCompletionResponse = "application/json"), ("application/x-ndjson"))),
         (status = 403, description = "The gates rejected the prompt or the answer, or the host or origin is \
                                       not allowed."),
         (status = 404, description = "Model not found."),
@@ -329,7 +334,7 @@ pub(super) async fn generate(
 
 fn convert_generate_request(
     request: GenerateRequest,
-) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
+) -> Result<(ParsedGenerationRequest, OllamaEncoder), ApiError> {
     let suffix = request.suffix.filter(|suffix| !suffix.is_empty());
     let (prompt, system) =
         (request.prompt.unwrap_or_default(), request.system.filter(|it| !it.is_empty()));
@@ -350,7 +355,7 @@ fn convert_generate_request(
         suffix,
         ..RawInferenceRequest::default()
     };
-    request.options.apply_to(raw, UnreadableContentSubstitutions::default(), true)
+    request.options.into_request_and_encoder(raw, UnreadableContentSubstitutions::default(), true)
 }
 
 /// Parses a request, rejecting unsupported parameters that would affect the output.
@@ -377,7 +382,7 @@ impl OllamaMessage {
     /// Appends the message to `history`. `pending_calls` holds the tool calls that have no result yet.
     fn append_to_history(
         self,
-        history: &mut HistoryBuilder<'_>,
+        history: &mut ChatHistoryBuilder<'_>,
         pending_calls: &mut VecDeque<ToolCall>,
         json_path: &str,
         is_new_input: bool,
@@ -399,22 +404,22 @@ impl OllamaMessage {
             let place = format!("{json_path}.images[{index}]");
             match history.decode_image(data, &place, source) {
                 Err(error) if !is_new_input => {
-                    content.push(history.note_for_unsupported_content("image", &place, &error))
+                    content.push(history.substitute_placeholder_text("image", &place, &error))
                 }
                 image => content.images.push(image?),
             }
         }
         match role {
-            Role::System | Role::User => history.push(content.into_turn(role)),
+            Role::System | Role::User => history.push(content.into_chat_turn(role)),
             Role::Assistant => {
                 let calls = self.tool_calls.into_iter().flatten().enumerate();
-                let call = |(index, call): (usize, OllamaCall)| ToolCall {
+                let call = |(index, call): (usize, OllamaMessageToolCall)| ToolCall {
                     id: call.id.unwrap_or_else(|| format!("{json_path}.tool_calls[{index}]")),
                     name: call.function.name,
                     arguments: call.function.arguments.to_string(),
                 };
-                let turn = content.into_turn(role).with_tool_calls(calls.map(call).collect());
-                pending_calls.extend(turn.calls().iter().cloned());
+                let turn = content.into_chat_turn(role).with_tool_calls(calls.map(call).collect());
+                pending_calls.extend(turn.tool_calls().iter().cloned());
                 history.push(turn.with_reasoning(self.thinking.unwrap_or_default()));
             }
             Role::Tool => {
@@ -432,7 +437,7 @@ impl OllamaMessage {
                     // The client has truncated the matching call from its history.
                     None => {
                         content.prepend("[Tool result]\n");
-                        history.push(content.into_turn(Role::User));
+                        history.push(content.into_chat_turn(Role::User));
                     }
                 }
             }
@@ -441,7 +446,7 @@ impl OllamaMessage {
     }
 }
 
-impl OllamaOptions {
+impl OllamaCommonRequestFields {
     /// Loads or unloads the model, as requested by a request without a prompt.
     async fn load_or_unload(
         self,
@@ -451,7 +456,7 @@ impl OllamaOptions {
         let raw = self.logprobs.apply_to(RawInferenceRequest::default())?;
         validate_logprobs(raw.top_logprobs, false)?;
         let keep_alive = read_keep_alive(&self.keep_alive)?;
-        let model = preload(generation, self.model, keep_alive).await?;
+        let model = apply_model_keep_alive(generation, self.model, keep_alive).await?;
         let reason = if keep_alive == Some(KeepAlive::For(0)) { "unload" } else { "load" };
         let mut line = OllamaEncoder { is_single: is_generate_endpoint, model }
             .response_line(String::new(), Vec::new());
@@ -459,12 +464,12 @@ impl OllamaOptions {
         Ok(Json(line).into_response())
     }
 
-    fn apply_to(
+    fn into_request_and_encoder(
         self,
         raw: RawInferenceRequest,
         substitutions: UnreadableContentSubstitutions,
         is_generate_endpoint: bool,
-    ) -> Result<(ParsedRequest, OllamaEncoder), ApiError> {
+    ) -> Result<(ParsedGenerationRequest, OllamaEncoder), ApiError> {
         let mut options = self.options.unwrap_or_default();
         let context_tokens =
             options.get("num_ctx").and_then(|tokens| usize::try_from(tokens.as_u64()?).ok());
@@ -487,15 +492,18 @@ impl OllamaOptions {
         let format = match self.format {
             Value::Null => None,
             Value::String(word) if word.is_empty() => None,
-            Value::String(word) if word == "json" => Some(AnswerFormat::JsonObject),
-            schema => Some(AnswerFormat::JsonSchema(schema)),
+            Value::String(word) if word == "json" => Some(StructuredOutputFormat::JsonObject),
+            schema => Some(StructuredOutputFormat::JsonSchema(schema)),
         };
         let model = self.model.clone().unwrap_or_else(|| AUTO.to_owned());
         let raw = RawInferenceRequest { format: format.or(raw.format), ..raw };
-        let asked =
-            ParsedRequest::with_compat_defaults(raw, self.model, self.stream.or(Some(true)));
+        let asked = ParsedGenerationRequest::with_compat_defaults(
+            raw,
+            self.model,
+            self.stream.or(Some(true)),
+        );
         Ok((
-            ParsedRequest { substitutions, ..asked },
+            ParsedGenerationRequest { substitutions, ..asked },
             OllamaEncoder { is_single: is_generate_endpoint, model },
         ))
     }
@@ -517,7 +525,7 @@ fn read_keep_alive(value: &Value) -> Result<Option<KeepAlive>, ApiError> {
 }
 
 /// Loads or unloads a model, and returns its name as it appears in the model list.
-async fn preload(
+async fn apply_model_keep_alive(
     generation: &GenerationRequestContext,
     model: Option<String>,
     keep_alive: Option<KeepAlive>,
@@ -578,7 +586,7 @@ impl OllamaEncoder {
     }
 
     /// Builds the final line, including the text and reasoning unless they were already streamed.
-    fn final_line(&mut self, finished: FinishedAnswer, is_text_sent: bool) -> Value {
+    fn final_line(&mut self, finished: AnswerWithRequestChanges, is_text_sent: bool) -> Value {
         let total = finished.answer.elapsed;
         let generated = &finished.answer.generated;
         let (first, all) = (generated.time_to_first_token, generated.duration);
@@ -620,7 +628,7 @@ impl OllamaEncoder {
 impl ResponseEncoder for OllamaEncoder {
     const CONTENT_TYPE: &str = "application/x-ndjson";
 
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.final_line(finished, false).into()
     }
 
@@ -642,7 +650,7 @@ impl ResponseEncoder for OllamaEncoder {
         format!("{}\n", self.response_line(text, Vec::new()))
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         format!("{}\n", self.final_line(finished, true))
     }
 
@@ -704,7 +712,7 @@ pub(super) async fn list_loaded_models(
 ) -> Result<Json<OllamaModels>, ApiError> {
     let models = app.allowed_models(client, deadline).await?;
     let loaded = models.iter().filter(|model| model.is_loaded);
-    Ok(Json(OllamaModels { models: loaded.map(ps_entry).collect() }))
+    Ok(Json(OllamaModels { models: loaded.map(loaded_model_list_entry).collect() }))
 }
 
 /// Returns the `auto` pseudo-model, with the properties of the first model that is not an encoder.
@@ -725,7 +733,7 @@ fn ollama_model_list_entry(model: &ModelInfo) -> Value {
     })
 }
 
-fn ps_entry(model: &ModelInfo) -> Value {
+fn loaded_model_list_entry(model: &ModelInfo) -> Value {
     // The `ollama` CLI prints "Forever" for more than twenty years.
     const FOREVER_MS: i64 = 100 * 365 * 86_400_000;
     let expires_ms = model.footprint.expires_ms.and_then(|ms| i64::try_from(ms).ok());
@@ -757,7 +765,7 @@ fn format_parameter_count(parameters: u64) -> String {
 /// Request that names a model to show or delete.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OllamaShowRequest, examples(json!({ "model": "bizra-demo" })))]
-pub(in crate::http) struct ShowRequest {
+pub(in crate::http) struct OllamaShowOrDeleteRequest {
     /// Model name.
     model: Option<String>,
     /// Alias of `model`, used by older clients.
@@ -782,14 +790,14 @@ pub(in crate::http) struct OllamaShowResponse {
 #[utoipa::path(
     post,
     path = "/api/show",
-    request_body = ShowRequest,
+    request_body = OllamaShowOrDeleteRequest,
     responses((status = 200, body = OllamaShowResponse), (status = 404, description = "Model not found.")),
 )]
 pub(super) async fn show(
     IdentifiedClient(client): IdentifiedClient,
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<ShowRequest>,
+    JsonBody(request): JsonBody<OllamaShowOrDeleteRequest>,
 ) -> Result<Json<OllamaShowResponse>, ApiError> {
     let mut models = app.allowed_models(client, deadline).await?;
     models.extend(auto_pseudo_model(&models));
@@ -825,7 +833,7 @@ pub(in crate::http) struct PullRequest {
 #[derive(Debug, ToSchema)]
 #[schema(as = OllamaPull)]
 #[expect(dead_code, reason = "schema-only type for the output of `pull_status_line`")]
-pub(in crate::http) struct OllamaPull {
+pub(in crate::http) struct OllamaPullProgress {
     /// Current stage; `success` when finished.
     status: String,
     /// Identifier of the download.
@@ -848,7 +856,7 @@ const PULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
     path = "/api/pull",
     request_body = PullRequest,
     responses(
-        (status = 200, content((OllamaPull = "application/json"), ("application/x-ndjson"))),
+        (status = 200, content((OllamaPullProgress = "application/json"), ("application/x-ndjson"))),
         (status = 404, description = "Unknown model name."),
         (status = 409, description = "The pull failed. A stream reports the error in its last line instead."),
     ),
@@ -898,7 +906,7 @@ pub(super) async fn pull(
 #[utoipa::path(
     delete,
     path = "/api/delete",
-    request_body = ShowRequest,
+    request_body = OllamaShowOrDeleteRequest,
     responses(
         (status = 200, body = Object),
         (status = 404, description = "Model not found."),
@@ -908,7 +916,7 @@ pub(super) async fn pull(
 pub(super) async fn delete(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<ShowRequest>,
+    JsonBody(request): JsonBody<OllamaShowOrDeleteRequest>,
 ) -> Result<Json<Value>, ApiError> {
     let named = [request.model, request.name]
         .into_iter()
@@ -972,7 +980,7 @@ pub(in crate::http) struct OllamaEmbeddings {
     prompt_eval_count: usize,
     /// Vendor field with the model digest and the id of the signed envelope; `null` if there was no input.
     #[schema(required)]
-    bizra: Option<EncoderResponseMetadata>,
+    bizra: Option<EmbedOrRerankMetadata>,
 }
 
 /// The embedding of one text.
@@ -992,7 +1000,7 @@ impl EmbedRequest {
         let keep_alive = read_keep_alive(&self.keep_alive)?;
         let is_empty = self.input.is_null() || self.input == "" || self.input == json!([]);
         if is_empty && self.options.model.as_ref().is_some_and(|name| name != AUTO) {
-            let model = preload(generation, self.options.model, keep_alive).await?;
+            let model = apply_model_keep_alive(generation, self.options.model, keep_alive).await?;
             return Ok(OllamaEmbeddings { model, ..OllamaEmbeddings::default() });
         }
         let answer = self

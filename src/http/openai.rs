@@ -12,15 +12,15 @@ use utoipa_axum::routes;
 use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
-use crate::http::generation::{GenerationRequestContext, ParsedRequest};
-use crate::http::openai::chunks::ChunkEncoder;
-use crate::http::openai::logprobs::{ChatLogprobs, CompletionLogprobOptions};
+use crate::http::generation::{GenerationRequestContext, ParsedGenerationRequest};
+use crate::http::openai::chunks::OpenAiCompletionEncoder;
+use crate::http::openai::logprobs::{ChatLogprobOptions, CompletionLogprobOptions};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::prompt::{
-    ChatCompletionRequest, CompletionRequest, Messages, TextCompletionPrompt,
+    ChatCompletionRequest, ChatRequestMessages, CompletionRequest, TextCompletionPrompt,
 };
 use crate::http::openai::shape::{ChatCompletion, CompletionEndpoint, TextCompletion};
-use crate::http::openai::tools::OpenAiTools;
+use crate::http::openai::tools::OpenAiToolOptions;
 use crate::http::openapi::events;
 use crate::http::parameters::GenerationParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
@@ -97,15 +97,19 @@ pub(super) async fn chat(
 pub(super) fn parse_chat_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
-) -> Result<(ParsedRequest, ChunkEncoder), ApiError> {
+) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
     let elsewhere = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
     let common = GenerationParameters::from_request_body(body, &elsewhere)?;
-    let parameters = OpenAiParameters::read(body, CompletionEndpoint::Chat)?;
-    let (raw, substitutions) = Messages::from_request_body(body)?.into_raw_request(documents)?;
-    let raw = deserialize_value::<OpenAiTools>(body)?.apply_to_request(raw)?;
-    let raw = deserialize_value::<ChatLogprobs>(body)?.apply_to(raw)?;
-    let chunks = ChunkEncoder::new(CompletionEndpoint::Chat, &parameters);
-    Ok((ParsedRequest { substitutions, ..parameters.into_request(common.apply_to(raw)?) }, chunks))
+    let parameters = OpenAiParameters::from_request_body(body, CompletionEndpoint::Chat)?;
+    let (raw, substitutions) =
+        ChatRequestMessages::from_request_body(body)?.into_raw_request(documents)?;
+    let raw = deserialize_value::<OpenAiToolOptions>(body)?.apply_to_request(raw)?;
+    let raw = deserialize_value::<ChatLogprobOptions>(body)?.apply_to(raw)?;
+    let chunks = OpenAiCompletionEncoder::new(CompletionEndpoint::Chat, &parameters);
+    Ok((
+        ParsedGenerationRequest { substitutions, ..parameters.into_request(common.apply_to(raw)?) },
+        chunks,
+    ))
 }
 
 /// Creates a text completion (OpenAI API).
@@ -139,15 +143,15 @@ pub(super) async fn completions(
 
 pub(super) fn parse_completion_request(
     body: Value,
-) -> Result<(ParsedRequest, ChunkEncoder), ApiError> {
+) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
     let common =
         GenerationParameters::from_request_body(&body, &["logprobs", "echo", "n", "suffix"])?;
-    let parameters = OpenAiParameters::read(&body, CompletionEndpoint::Completion)?;
+    let parameters = OpenAiParameters::from_request_body(&body, CompletionEndpoint::Completion)?;
     let raw =
         common.apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;
     let logprobs = CompletionLogprobOptions::from_request_body(body)?;
     let raw = logprobs.apply_to(raw);
-    let mut chunks = ChunkEncoder::new(CompletionEndpoint::Completion, &parameters);
+    let mut chunks = OpenAiCompletionEncoder::new(CompletionEndpoint::Completion, &parameters);
     if logprobs.has_echo() {
         chunks = chunks.with_echo(raw.prompt.clone());
     }
@@ -155,7 +159,7 @@ pub(super) fn parse_completion_request(
 }
 
 /// Rewrites the error's field path to the field names of the OpenAI API.
-fn use_openai_field_path(error: ApiError, endpoint: CompletionEndpoint) -> ApiError {
+fn rewrite_error_path_for_openai(error: ApiError, endpoint: CompletionEndpoint) -> ApiError {
     let place = match (error.details(), error.code()) {
         (Some("$.prompt" | "$.system" | "$.history" | "$.images"), _) => {
             endpoint.prompt_json_path()

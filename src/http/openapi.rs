@@ -36,7 +36,7 @@ use crate::http::router;
         forms::DocsFileName,
         forms::LogTilePath,
         forms::UiFileName,
-        events::TokenEvent,
+        events::TextDeltaEvent,
         events::ChatCompletionChunk,
         events::TextCompletionChunk,
     )),

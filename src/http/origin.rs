@@ -61,7 +61,9 @@ impl OriginAllowlist {
         let host = |host: &String| {
             let parsed: Option<Authority> = host.parse().ok();
             match parsed {
-                Some(authority) if authority.host() == host && is_literal_host(host) => {
+                Some(authority)
+                    if authority.host() == host && is_bare_host_without_wildcard(host) =>
+                {
                     Ok(host.to_ascii_lowercase())
                 }
                 _ => Err(OriginError::Host(host.clone())),
@@ -210,7 +212,7 @@ fn authority_of(origin: &str) -> Option<Authority> {
 }
 
 /// Whether a configured name denotes a single host: non-empty, without wildcard, userinfo, path or space.
-fn is_literal_host(host: &str) -> bool {
+fn is_bare_host_without_wildcard(host: &str) -> bool {
     !host.is_empty() && !host.contains(['*', '@', '/', ' '])
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_proof::json::INTEGER_MAX;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 
 use crate::http::body::deserialize_value;
 use crate::http::error::{ApiError, invalid_field};
-use crate::http::openai::parameters::VendorOptions;
+use crate::http::openai::parameters::BizraRequestExtensions;
 use crate::http::openapi::forms::{
     AnyJson, EffortName, LogitBiases, MaxTokens, StopSequencesSchema,
 };
@@ -69,7 +69,7 @@ pub(super) struct GenerationParameters {
     grammar: Option<String>,
     /// Options specific to this server, which are not part of the emulated API.
     #[schema(ignore)]
-    bizra: Option<VendorOptions>,
+    bizra: Option<BizraRequestExtensions>,
 }
 
 /// Structured output format.
@@ -88,26 +88,30 @@ pub(super) enum ResponseFormat {
     /// JSON that conforms to a schema.
     JsonSchema {
         /// Wrapper that holds the schema.
-        json_schema: NamedSchema,
+        json_schema: OpenAiJsonSchemaWrapper,
     },
 }
 
 /// OpenAI's `json_schema` object. Its `name` is ignored.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
-pub(super) struct NamedSchema {
+#[schema(as = NamedSchema)]
+pub(super) struct OpenAiJsonSchemaWrapper {
     /// Self-contained JSON schema, without external references.
     #[schema(value_type = AnyJson)]
     schema: Value,
 }
 
 impl ResponseFormat {
-    pub(super) fn into_format(self) -> Option<AnswerFormat> {
+    pub(super) fn into_answer_format(self) -> Option<StructuredOutputFormat> {
         match self {
             Self::Text => None,
-            Self::JsonObject { schema } => {
-                Some(schema.map_or(AnswerFormat::JsonObject, AnswerFormat::JsonSchema))
+            Self::JsonObject { schema } => Some(
+                schema
+                    .map_or(StructuredOutputFormat::JsonObject, StructuredOutputFormat::JsonSchema),
+            ),
+            Self::JsonSchema { json_schema } => {
+                Some(StructuredOutputFormat::JsonSchema(json_schema.schema))
             }
-            Self::JsonSchema { json_schema } => Some(AnswerFormat::JsonSchema(json_schema.schema)),
         }
     }
 }
@@ -178,8 +182,10 @@ impl GenerationParameters {
                 Some(StopStrings::Several(stops)) => stops,
             },
             reasoning_effort: self.reasoning_effort,
-            format: match (self.response_format.and_then(ResponseFormat::into_format), self.grammar)
-            {
+            format: match (
+                self.response_format.and_then(ResponseFormat::into_answer_format),
+                self.grammar,
+            ) {
                 (Some(_), Some(_)) => {
                     let error = "response_format and grammar are mutually exclusive";
                     return Err(
@@ -188,7 +194,7 @@ impl GenerationParameters {
                 }
                 (format, grammar) => {
                     let grammar = grammar.filter(|grammar| !grammar.trim().is_empty());
-                    format.or(grammar.map(AnswerFormat::Grammar))
+                    format.or(grammar.map(StructuredOutputFormat::Grammar))
                 }
             },
             ..raw
@@ -242,7 +248,7 @@ fn merge_aliases<T: PartialEq>(
 }
 
 /// Predicate for whether a parameter value has no effect, given the request body.
-type IsNoOp = fn(&Value, &Value) -> bool;
+type NoOpParameterPredicate = fn(&Value, &Value) -> bool;
 
 /// Unsupported parameters of OpenAI, vLLM, SGLang, llama.cpp, TGI and Ollama that would affect the output, each with a
 /// predicate for its no-op values. Other unknown parameters cannot affect the output (`user`, `metadata`, `store`,
@@ -250,7 +256,7 @@ type IsNoOp = fn(&Value, &Value) -> bool;
 ///
 /// Sources, as of autumn 2026: OpenAI's API reference, vLLM's `ChatCompletionRequest` and `CompletionRequest`, the
 /// llama.cpp server README and Ollama's API documentation.
-const UNSUPPORTED: &[(&str, IsNoOp)] = &[
+const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
     // Tools, which have no effect if the model may not call them.
     ("tools", |value, body| is_empty_array_or_object(value, body) || body["tool_choice"] == "none"),
     ("tool_choice", |value, _| value == "none" || value == "auto"),

@@ -9,11 +9,11 @@ use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
-use bizra_domain::pattern::table::PatternLearnResult;
+use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{RecallFilter, RecallQuery as Wanted};
 use bizra_domain::pattern::{
     BATCH_MAX, CONTENT_BYTES_MAX, PAGE_MAX, PatternDraft, PatternError, PatternId,
-    PatternPagination, PatternSource, PatternTags,
+    PatternPagination, PatternSubmitterName, PatternTags,
 };
 use bizra_os::clock;
 use bizra_proof::bytes::from_hex;
@@ -88,7 +88,7 @@ pub(super) async fn learn(
             "the pattern memory actor returned no result for a request to store a pattern",
         )
     })??;
-    Ok(Json(LearnResponse::of(&learned, clock::now_ms())))
+    Ok(Json(LearnResponse::from_learn_result(&learned, clock::now_ms())))
 }
 
 /// Stores a batch of patterns (short texts that can later be found by similarity).
@@ -120,13 +120,13 @@ pub(super) async fn learn_batch(
     let learned = learn_patterns(&app, deadline, lessons).await?;
     let now_ms = clock::now_ms();
     let results = learned.into_iter().map(|learned| match learned {
-        Ok(learned) => LearnResponse::of(&learned, now_ms),
+        Ok(learned) => LearnResponse::from_learn_result(&learned, now_ms),
         Err(error) => LearnResponse::refused(to_api_error(&error, "$").code(), &error),
     });
     Ok(Json(LearnBatchResponse { results: results.collect() }))
 }
 
-type PatternLearnResults = Vec<Result<PatternLearnResult, PatternError>>;
+type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 async fn learn_patterns(
     app: &AppState,
@@ -160,7 +160,7 @@ pub(super) async fn recall(
     let near = request.take_query()?;
     let filter = RecallFilter {
         tags: PatternTags::new(request.tags)?,
-        source: request.source.as_deref().map(PatternSource::new).transpose()?,
+        source: request.source.as_deref().map(PatternSubmitterName::new).transpose()?,
         is_elevated: request.elevated,
     };
     let limit = request.limit.unwrap_or(RECALL_DEFAULT);

@@ -78,7 +78,7 @@ pub(super) struct RecordPreferenceRequest {
     "active": true,
     "observed_at": "2026-01-31T12:00:00.000Z",
 })))]
-pub(super) struct KnownPreference {
+pub(super) struct PreferenceResponse {
     /// Preference type.
     #[schema(value_type = PreferenceTypeName)]
     r#type: &'static str,
@@ -101,7 +101,7 @@ pub(super) struct KnownPreference {
     observed_at: String,
 }
 
-impl From<PreferenceWithConfidence> for KnownPreference {
+impl From<PreferenceWithConfidence> for PreferenceResponse {
     fn from(entry: PreferenceWithConfidence) -> Self {
         let slot = entry.choice.setting();
         Self {
@@ -128,7 +128,7 @@ pub(super) struct RecordPreferenceResponse {
     effect: &'static str,
     /// Updated preference.
     #[serde(flatten)]
-    preference: KnownPreference,
+    preference: PreferenceResponse,
 }
 
 /// Records that a subject (a user) chose a preference value, such as a formal answer style.
@@ -175,7 +175,7 @@ pub(super) struct PreferencesOfSubject {
     subject: String,
     /// Observed values, grouped by type, with the active one first and the rest by descending confidence. Empty for an
     /// unknown subject.
-    preferences: Vec<KnownPreference>,
+    preferences: Vec<PreferenceResponse>,
 }
 
 /// Lists the learned preferences of a subject (a user).
@@ -193,7 +193,7 @@ pub(super) async fn list_subject_preferences(
     let Path(subject) = subject?;
     let subject = parse_preference_subject_id("subject", &subject)?;
     let profile = app.handles.preferences.find(deadline, subject.clone()).await??;
-    let preferences = profile.entries().into_iter().map(KnownPreference::from).collect();
+    let preferences = profile.entries().into_iter().map(PreferenceResponse::from).collect();
     Ok(Json(PreferencesOfSubject { subject: subject.to_string(), preferences }))
 }
 
@@ -337,7 +337,7 @@ pub(super) struct AppliedPreferences {
     #[schema(required)]
     text: Option<String>,
     /// Preferences included in the text, in order.
-    applied: Vec<KnownPreference>,
+    applied: Vec<PreferenceResponse>,
     /// Number of active preferences omitted because of the length limit.
     left_out: usize,
 }
@@ -368,9 +368,14 @@ pub(super) async fn preview_system_prompt(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<PromptPreviewRequest>,
 ) -> Result<Json<PromptPreviewResponse>, ApiError> {
-    let (system, applied) =
-        append_to_system_prompt(&app, deadline, "$.subject", &request.subject, request.system)
-            .await?;
+    let (system, applied) = add_preferences_to_system_prompt(
+        &app,
+        deadline,
+        "$.subject",
+        &request.subject,
+        request.system,
+    )
+    .await?;
     Ok(Json(PromptPreviewResponse { system, applied }))
 }
 
@@ -379,7 +384,7 @@ pub(super) async fn preview_system_prompt(
 ///
 /// # Errors
 /// 400 for an invalid subject name, and errors of the preferences actor.
-pub(super) async fn append_to_system_prompt(
+pub(super) async fn add_preferences_to_system_prompt(
     app: &AppState,
     deadline: Deadline,
     json_path: &str,
@@ -390,7 +395,7 @@ pub(super) async fn append_to_system_prompt(
     let preference::RenderedPreferences { text, included: told, left_out } =
         app.handles.preferences.render(deadline, subject.clone()).await??;
     let system = append_preferences(system, text.as_deref());
-    let applied = told.into_iter().map(KnownPreference::from).collect();
+    let applied = told.into_iter().map(PreferenceResponse::from).collect();
     Ok((system, AppliedPreferences { subject: subject.to_string(), text, applied, left_out }))
 }
 

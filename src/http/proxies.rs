@@ -60,10 +60,10 @@ impl TrustedProxies {
 
     /// Replaces the request's peer address with the client address reported by a trusted proxy, and ensures that any
     /// proxied request has a `Via` header.
-    pub(super) fn resolve_client(&self, request: &mut Request) {
+    pub(super) fn apply_forwarded_client_address(&self, request: &mut Request) {
         let Some(PeerAddr(peer)) = request.extensions().get().copied() else { return };
         let is_trusted = self.contains(peer.ip());
-        if is_trusted && let Some(caller) = self.forwarded_client(request.headers()) {
+        if is_trusted && let Some(caller) = self.forwarded_client_ip(request.headers()) {
             request.extensions_mut().insert(PeerAddr(SocketAddr::new(caller, 0)));
         }
         let is_relayed = is_trusted
@@ -78,7 +78,7 @@ impl TrustedProxies {
     }
 
     /// Returns the rightmost forwarded address that is not a trusted proxy. Entries to its left can be spoofed.
-    fn forwarded_client(&self, headers: &HeaderMap) -> Option<IpAddr> {
+    fn forwarded_client_ip(&self, headers: &HeaderMap) -> Option<IpAddr> {
         let named = |name: &HeaderName| -> Vec<String> {
             let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
             values.flat_map(|value| value.split(',')).map(|part| part.trim().to_owned()).collect()
@@ -152,7 +152,7 @@ mod tests {
             request.headers_mut().append(name, value.parse().unwrap());
         }
         request.extensions_mut().insert(PeerAddr(SocketAddr::new(peer.parse().unwrap(), 7)));
-        TrustedProxies::parse(&trusted).unwrap().resolve_client(&mut request);
+        TrustedProxies::parse(&trusted).unwrap().apply_forwarded_client_address(&mut request);
         let peer = request.extensions().get::<PeerAddr>().copied();
         format!("{:?} {}", classify_caller_location(peer, request.headers()), peer.unwrap().0.ip())
     }

@@ -26,7 +26,7 @@ pub(super) async fn candidate_questions(
     reader: &PdfReader,
     client: ClientIdentity,
 ) -> Result<Vec<Question>, ApiError> {
-    let documents = ExtractedPdfTexts::extract(body, reader, client).await;
+    let documents = ExtractedPdfTexts::extract_from_body(body, reader, client).await;
     // As for Claude Code, which accepts the most.
     let headers =
         HeaderMap::from_iter([(anthropic::X_CLAUDE_CODE_SESSION_ID, HeaderValue::from_static(""))]);
@@ -34,7 +34,7 @@ pub(super) async fn candidate_questions(
         vec![
             openai::parse_chat_request(body, &documents).map(|it| it.0),
             anthropic::parse_request(body.clone(), &headers, &documents).map(|it| it.0),
-            ollama::parse_any_request(body.clone()),
+            ollama::parse_chat_or_generate_request(body.clone()),
         ]
     } else if body.get("input").is_some() {
         vec![openai::responses::parse_request(body, &documents)]
@@ -44,7 +44,7 @@ pub(super) async fn candidate_questions(
         vec![
             inference::parse_request(body),
             openai::parse_completion_request(body.clone()).map(|it| it.0),
-            ollama::parse_any_request(body.clone()),
+            ollama::parse_chat_or_generate_request(body.clone()),
         ]
     };
     let preferences = response.get("bizra").unwrap_or(response)["preferences"]["text"].as_str();

@@ -129,7 +129,7 @@ impl HttpRateLimiter {
     ///
     /// # Errors
     /// 429 if the limit is exceeded.
-    pub(super) fn count_bad_token(
+    pub(super) fn enforce_invalid_token_limit(
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,

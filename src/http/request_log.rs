@@ -56,7 +56,7 @@ pub(super) async fn track_request(
     mut request: Request,
     next: Next,
 ) -> Response {
-    app.limits.proxies.resolve_client(&mut request);
+    app.limits.proxies.apply_forwarded_client_address(&mut request);
     let id = RequestId::from_headers_or_random(request.headers());
     request.extensions_mut().insert(id.clone());
     let route = route_of(&request);
@@ -183,7 +183,7 @@ fn render_error_body(
         }
         None => return None,
     };
-    if let Some(inner) = error.internal_reason() {
+    if let Some(inner) = error.log_only_reason() {
         tracing::error!(request_id = %id, code = error.code(), error = inner, "request failed");
     }
     let (status, json) = error_format.render(&error, id.as_str());
@@ -259,7 +259,7 @@ impl Drop for RequestLogGuard {
             route = self.labels.route,
             status = self.status,
             code = self.code.0.get(),
-            elapsed_ms = milliseconds(elapsed),
+            elapsed_ms = duration_to_rounded_ms(elapsed),
             request_id = %self.id,
             "request"
         );
@@ -267,7 +267,7 @@ impl Drop for RequestLogGuard {
 }
 
 /// Converts to milliseconds, rounded to the microsecond.
-fn milliseconds(elapsed: Duration) -> f64 {
+fn duration_to_rounded_ms(elapsed: Duration) -> f64 {
     (elapsed.as_secs_f64() * 1e6).round() / 1e3
 }
 
@@ -289,7 +289,7 @@ mod tests {
     use crate::http::auth::{BearerToken, TokenAuthPolicy};
     use crate::http::limits::HttpLimits;
     use crate::http::origin::OriginAllowlist;
-    use crate::http::server::Readiness;
+    use crate::http::server::ServerShutdownState;
     use crate::messages::addr::{ActorMessage, Addr};
     use crate::messages::event::EventBus;
     use crate::messages::handles::ActorHandles;
@@ -322,7 +322,7 @@ mod tests {
             auth: TokenAuthPolicy::new(AuthMode::Local, BearerToken::new(String::from("x").into())),
             origins: OriginAllowlist::default(),
             limits: HttpLimits::default(),
-            readiness: Readiness::default(),
+            readiness: ServerShutdownState::default(),
             started: Instant::now(),
             data_dir: "/".into(),
             may_inject_faults: false,

@@ -10,7 +10,7 @@ use utoipa_axum::routes;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::GenerationRequestContext;
-use crate::http::openai::embeddings::{EncoderResponseMetadata, EncoderTokenUsage};
+use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbedOrRerankUsage};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -37,7 +37,7 @@ pub(in crate::http) struct RerankRequest {
     query: String,
     /// Documents to rank by their relevance to the query.
     #[schema(min_items = 1, max_items = 2048)]
-    documents: Vec<RerankInput>,
+    documents: Vec<RerankTextOrDocument>,
     /// Maximum number of results; all if 0 or absent.
     top_n: Option<u32>,
     /// Whether each result includes its document.
@@ -52,7 +52,8 @@ pub(in crate::http) struct RerankRequest {
 /// A document as text, or as an object with its text.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(untagged, expecting = "document must be a string or an object with a text field")]
-pub(in crate::http) enum RerankInput {
+#[schema(as = RerankInput)]
+pub(in crate::http) enum RerankTextOrDocument {
     Text(String),
     Object(RerankDocument),
 }
@@ -76,9 +77,9 @@ pub(in crate::http) struct RerankResponse {
     /// Results, most relevant first.
     results: Vec<RerankResult>,
     /// Token usage.
-    usage: EncoderTokenUsage,
+    usage: EmbedOrRerankUsage,
     /// Vendor field with the model digest and the id of the signed envelope that covers the scores.
-    bizra: EncoderResponseMetadata,
+    bizra: EmbedOrRerankMetadata,
 }
 
 /// The score of one document.
@@ -124,17 +125,17 @@ pub(super) async fn rerank(
             format!("got {} documents; expected 1 to {INPUTS_MAX}", request.documents.len()),
         ));
     }
-    let inputs = request
-        .documents
-        .into_iter()
-        .map(|(RerankInput::Text(text) | RerankInput::Object(RerankDocument { text }))| text);
+    let inputs = request.documents.into_iter().map(
+        |(RerankTextOrDocument::Text(text)
+         | RerankTextOrDocument::Object(RerankDocument { text }))| text,
+    );
     let task = EmbedOrRerankInput {
         query: Some(request.query),
         inputs: inputs.collect(),
         truncate: request.truncate != Some(false),
     };
     let answer = generation
-        .run_encoder_task(&task, request.model, ModelLoadOptions::default(), "documents")
+        .run_embed_or_rerank(&task, request.model, ModelLoadOptions::default(), "documents")
         .await?;
     let scores = answer.generated.vectors.iter().flat_map(|score| score.0.iter().copied());
     let results =

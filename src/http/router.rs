@@ -171,7 +171,7 @@ pub fn router(app: AppState) -> Router {
     let operations = router_with_auth_and_timeouts(&app, &ROUTE_TABLE.operations);
     // WebSocket calls are dispatched to the other routes through the same middleware.
     let callable = with_middleware(&app, operations.clone());
-    let sockets = ws::add_layers(
+    let sockets = ws::add_websocket_middleware(
         router_with_auth_and_timeouts(&app, &ROUTE_TABLE.sockets),
         callable,
         &app.limits.sockets,
@@ -251,7 +251,7 @@ fn unique_route_names(routes: &[Route]) -> Vec<String> {
 
 /// Returns a gzip layer for responses from 8 KiB; smaller ones cost more time than they save. Use it only for routes
 /// without secrets: the size of a response compressed together with client input leaks its content (BREACH).
-fn gzip() -> CompressionLayer<impl Predicate> {
+fn gzip_layer() -> CompressionLayer<impl Predicate> {
     CompressionLayer::new()
         .quality(CompressionLevel::Fastest)
         .compress_when(DefaultPredicate::new().and(SizeAbove::new(8 * 1024)))
@@ -282,11 +282,11 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
         let wait = group.time.timeout(&app.limits);
         let guard = from_fn_with_state(
             (app.clone(), group.class, group.allows_api_keys, wait),
-            guard_request,
+            authorize_and_enforce_deadline,
         );
         let router = group.router.clone().route_layer(guard);
         all.merge(if group.class == AccessClass::Read {
-            router.route_layer(gzip())
+            router.route_layer(gzip_layer())
         } else {
             router
         })
@@ -294,7 +294,7 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
 }
 
 /// Middleware that authorizes a request and enforces its deadline.
-async fn guard_request(
+async fn authorize_and_enforce_deadline(
     State((app, class, is_for_keys, wait)): State<(AppState, AccessClass, bool, Duration)>,
     mut request: Request,
     next: Next,
@@ -308,12 +308,12 @@ async fn guard_request(
             ClientIdentity::Key(_) if !is_for_keys => return Err(api_key_not_allowed_error()),
             ClientIdentity::Anonymous => app
                 .authorize(class, peer, request.headers())
-                .map_err(|error| ollama::explain_unauthorized(error, request.headers()))?,
+                .map_err(|error| ollama::rewrite_401_for_ollama_cli(error, request.headers()))?,
             _ => {}
         }
         request.extensions_mut().insert(IdentifiedClient(client));
     }
-    let mut permit = app.body_budget().permit(client);
+    let mut permit = app.body_memory_limiter().new_empty_permit(client);
     let answering = async {
         match class {
             AccessClass::Open | AccessClass::Read => {}

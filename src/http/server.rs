@@ -77,7 +77,7 @@ struct ConnectionPermitInner {
 /// Guard for an upgraded (WebSocket) connection. Until it is dropped, the connection counts as open and a drain waits
 /// for it.
 #[derive(Debug)]
-pub(super) struct UpgradedConnection {
+pub(super) struct UpgradedConnectionGuard {
     /// Shutdown signal: the first change requests a graceful close, the second forces it.
     pub(super) shutdown_stage: watch::Receiver<u64>,
     _token: TaskTrackerToken,
@@ -86,8 +86,8 @@ pub(super) struct UpgradedConnection {
 
 impl ConnectionPermit {
     /// Converts the permit into a guard that keeps the connection counted after a protocol upgrade.
-    pub(super) fn into_upgraded(self) -> UpgradedConnection {
-        UpgradedConnection {
+    pub(super) fn into_upgraded(self) -> UpgradedConnectionGuard {
+        UpgradedConnectionGuard {
             shutdown_stage: self.0.shutdown_stage.clone(),
             _token: self.0.connections.token(),
             _permit: self,
@@ -98,7 +98,7 @@ impl ConnectionPermit {
 /// Readiness of the node for new requests. Cleared before the listener stops, so that load balancers can route
 /// elsewhere.
 #[derive(Clone, Debug, Default)]
-pub struct Readiness(Arc<ServerShutdownFlags>);
+pub struct ServerShutdownState(Arc<ServerShutdownFlags>);
 
 #[derive(Debug, Default)]
 struct ServerShutdownFlags {
@@ -110,7 +110,7 @@ struct ServerShutdownFlags {
     is_aborted: watch::Sender<bool>,
 }
 
-impl Readiness {
+impl ServerShutdownState {
     /// Makes `/readyz` fail permanently, even if the server resumes accepting.
     pub fn begin_shutdown(&self) {
         self.0.is_shutting_down.store(true, Ordering::Release);
@@ -134,7 +134,7 @@ impl Readiness {
     }
 
     /// Lets `/readyz` succeed again, provided the actors are up and the node is not shutting down.
-    pub fn stop_draining(&self) {
+    pub fn clear_drain_and_abort_flags(&self) {
         self.0.is_draining.store(false, Ordering::Release);
         self.0.is_aborted.send_replace(false);
     }
@@ -157,7 +157,7 @@ struct ServerInner {
     app: Router,
     limits: HttpLimits,
     metrics: Metrics,
-    readiness: Readiness,
+    readiness: ServerShutdownState,
     permits: Arc<Semaphore>,
     peers: PerClientConnectionLimiter,
     tls: OnceLock<ReloadableTlsConfig>,
@@ -191,7 +191,7 @@ impl HttpServer {
         app: Router,
         limits: HttpLimits,
         metrics: Metrics,
-        readiness: Readiness,
+        readiness: ServerShutdownState,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let peers = PerClientConnectionLimiter::new(limits.connections_per_client_max);
@@ -221,11 +221,11 @@ impl HttpServer {
     /// Starts the accept loops. Must be called within a Tokio runtime.
     pub fn spawn_accept_loops(&self) -> AcceptLoops {
         self.0.connections.reopen();
-        self.0.readiness.stop_draining();
+        self.0.readiness.clear_drain_and_abort_flags();
         let mut loops = JoinSet::new();
         for listener in self.0.listeners().iter() {
             let (inner, listener) = (Arc::clone(&self.0), Arc::clone(listener));
-            loops.spawn(async move { inner.accept(&listener).await });
+            loops.spawn(async move { inner.run_accept_loop(&listener).await });
         }
         AcceptLoops(loops)
     }
@@ -286,18 +286,18 @@ impl ServerInner {
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(error) if is_connection_error(&error) => {}
+                Err(error) if is_per_connection_accept_error(&error) => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    async fn accept(&self, listener: &TcpListener) {
+    async fn run_accept_loop(&self, listener: &TcpListener) {
         // The semaphore is never closed.
         while let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await {
             match listener.accept().await {
                 Ok((stream, peer)) => self.spawn_connection(stream, PeerAddr(peer), permit),
-                Err(error) if is_connection_error(&error) => {}
+                Err(error) if is_per_connection_accept_error(&error) => {}
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept connection");
                     sleep(ACCEPT_BACKOFF).await;
@@ -321,13 +321,15 @@ impl ServerInner {
         let (app, limits) = (self.app.clone(), &self.limits);
         let serving: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>> = match self.tls.get()
         {
-            None => Box::pin(serve(stream, peer, app, limits, place)),
+            None => Box::pin(serve_http_connection(stream, peer, app, limits, place)),
             Some(tls) => {
                 let greeting = timeout(limits.header_timeout, tls.acceptor().accept(stream));
                 let limits = limits.clone();
                 Box::pin(async move {
                     match greeting.await {
-                        Ok(Ok(stream)) => serve(stream, peer, app, &limits, place).await,
+                        Ok(Ok(stream)) => {
+                            serve_http_connection(stream, peer, app, &limits, place).await
+                        }
                         Ok(Err(error)) => {
                             tracing::debug!(peer = %peer.0, %error, "TLS handshake failed");
                             Ok(())
@@ -355,7 +357,7 @@ impl ServerInner {
 }
 
 /// Whether an accept error affects only one connection, whose peer disconnected while in the backlog.
-fn is_connection_error(error: &io::Error) -> bool {
+fn is_per_connection_accept_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted
@@ -364,7 +366,7 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-fn serve<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     peer: PeerAddr,
     app: Router,

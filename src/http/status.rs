@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use bizra_os::machine::free_bytes;
+use bizra_os::machine::available_disk_bytes;
 use serde::Serialize;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -98,7 +98,7 @@ pub(super) async fn status(
     let deadline = deadline.capped_to_timeout(QUERY_TIMEOUT);
     let data_dir = app.data_dir.clone();
     // A hung file system must not block the runtime.
-    let free = tokio::task::spawn_blocking(move || free_bytes(&data_dir));
+    let free = tokio::task::spawn_blocking(move || available_disk_bytes(&data_dir));
     let (active, constitution, tree, inference, view, free) = tokio::join!(
         app.handles.identity.active(deadline),
         app.handles.gate_chain.constitution(deadline),

@@ -18,12 +18,12 @@ use tracing::Instrument;
 
 use crate::http::error::ApiError;
 use crate::http::generation::{
-    AppliedRequestChanges, FinishedAnswer, GenerationRequestContext, ResponseEncoder,
+    AnswerWithRequestChanges, AppliedRequestChanges, GenerationRequestContext, ResponseEncoder,
     set_envelope_header,
 };
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::request_log::LoggedErrorCodeCell;
-use crate::http::server::Readiness;
+use crate::http::server::ServerShutdownState;
 use crate::messages::addr::ActorName;
 use crate::messages::http::NAME;
 use crate::messages::inference_router::{GenerationProgress, SealedAnswer};
@@ -60,7 +60,7 @@ struct StreamingResponseState<S> {
     encoder: S,
     edits: AppliedRequestChanges,
     id: RequestId,
-    readiness: Readiness,
+    readiness: ServerShutdownState,
     /// Error code for the request's log line.
     code: LoggedErrorCodeCell,
     /// Whether the stream's final event has been queued or sent.
@@ -68,7 +68,7 @@ struct StreamingResponseState<S> {
 }
 
 /// Starts generation and returns a streaming response after the first chunk or one second.
-pub(super) async fn generate<S: ResponseEncoder>(
+pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
     generation: GenerationRequestContext,
     request: Box<InferenceRequest>,
     edits: AppliedRequestChanges,
@@ -96,8 +96,8 @@ pub(super) async fn generate<S: ResponseEncoder>(
             let answer =
                 join_generation(&mut work).await.map_err(|error| encoder.map_error(error))?;
             let begin = encoder.start(envelope);
-            let end = encoder.finish(FinishedAnswer { answer: *answer, edits });
-            return Ok(stream_response::<S>(envelope, Body::from(begin + &end)));
+            let end = encoder.finish(AnswerWithRequestChanges { answer: *answer, edits });
+            return Ok(response_with_streaming_headers::<S>(envelope, Body::from(begin + &end)));
         }
         first => first.ok().flatten(),
     };
@@ -125,7 +125,7 @@ pub(super) async fn generate<S: ResponseEncoder>(
         let events = running.next_encoded_events().await?;
         Some((Ok::<_, Infallible>(events), running))
     });
-    let mut response = stream_response::<S>(envelope, Body::from_stream(events));
+    let mut response = response_with_streaming_headers::<S>(envelope, Body::from_stream(events));
     response.extensions_mut().insert(left);
     Ok(response)
 }
@@ -143,7 +143,10 @@ fn encode_chunk(encoder: &mut impl ResponseEncoder, chunk: AnswerChunk) -> Strin
     }
 }
 
-pub(super) fn stream_response<S: ResponseEncoder>(envelope: EnvelopeId, body: Body) -> Response {
+pub(super) fn response_with_streaming_headers<S: ResponseEncoder>(
+    envelope: EnvelopeId,
+    body: Body,
+) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(S::CONTENT_TYPE));
@@ -203,14 +206,14 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
         match join_generation(&mut self.work).await {
             Ok(answer) => {
                 let edits = std::mem::take(&mut self.edits);
-                self.encoder.finish(FinishedAnswer { answer: *answer, edits })
+                self.encoder.finish(AnswerWithRequestChanges { answer: *answer, edits })
             }
             Err(error) => self.encode_error(error),
         }
     }
 
     fn encode_error(&mut self, error: ApiError) -> String {
-        if let Some(inner) = error.internal_reason() {
+        if let Some(inner) = error.log_only_reason() {
             let (id, code) = (&self.id, error.code());
             tracing::error!(request_id = %id, code, error = inner, "stream failed");
         }

@@ -4,7 +4,7 @@
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
-use bizra_proof::tlog::{LogKey, Tile};
+use bizra_proof::tlog::{LogVerifierKey, Tile};
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
 use utoipa_axum::routes;
@@ -80,7 +80,7 @@ pub(super) async fn verifier_key(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Response, ApiError> {
     let signed = app.handles.envelope.checkpoint(deadline).await??;
-    let key = LogKey { log: signed.checkpoint.log, key: signed.key };
+    let key = LogVerifierKey { log: signed.checkpoint.log, key: signed.key };
     Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], format!("{key}\n"))
         .into_response())
 }

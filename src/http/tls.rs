@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use bizra_store::address_file::fingerprint;
+use bizra_store::address_file::certificate_fingerprint;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -120,7 +120,7 @@ impl ReloadableTlsConfig {
 /// Loads the files into a server config: TLS 1.2 and 1.3, HTTP/1.1 only, no client certificates, no early data.
 fn load_certificate(certificate: &Path, key: &Path) -> Result<LoadedCertificate, TlsError> {
     let chain = read_certificate_chain(certificate)?;
-    let fingerprint = chain.first().map(|first| fingerprint(first)).unwrap_or_default();
+    let fingerprint = chain.first().map(|first| certificate_fingerprint(first)).unwrap_or_default();
     let key = read_key(key)?;
     let unusable = |error: rustls::Error| TlsError::Unusable {
         path: certificate.to_owned(),
@@ -140,14 +140,15 @@ fn load_certificate(certificate: &Path, key: &Path) -> Result<LoadedCertificate,
 fn read_certificate_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let malformed =
         |reason| TlsError::Malformed { path: path.to_owned(), what: CERTIFICATE, reason };
-    let (bytes, _) = read_file(path).map_err(|source| file_error(path, source, false))?;
+    let (bytes, _) = read_file_and_mode(path).map_err(|source| file_error(path, source, false))?;
     let chain: Result<Vec<_>, pem::Error> = CertificateDer::pem_slice_iter(&bytes).collect();
     let chain = chain.map_err(|error| malformed(format!(": {error}")))?;
     if chain.is_empty() { Err(malformed(String::new())) } else { Ok(chain) }
 }
 
 fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let (bytes, mode) = read_file(path).map_err(|source| file_error(path, source, true))?;
+    let (bytes, mode) =
+        read_file_and_mode(path).map_err(|source| file_error(path, source, true))?;
     // Group access is allowed, for certificate managers; world access is not.
     if mode & 0o007 != 0 {
         return Err(TlsError::Exposed { path: path.to_owned() });
@@ -166,7 +167,7 @@ fn file_error(path: &Path, source: io::Error, is_key: bool) -> TlsError {
 }
 
 /// Reads a file and its permission bits. Follows symlinks, since certificates are often installed that way.
-fn read_file(path: &Path) -> io::Result<(Zeroizing<Vec<u8>>, u32)> {
+fn read_file_and_mode(path: &Path) -> io::Result<(Zeroizing<Vec<u8>>, u32)> {
     // Opening a FIFO would block.
     if !std::fs::metadata(path)?.is_file() {
         return Err(io::Error::other("not a regular file"));

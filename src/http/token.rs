@@ -49,7 +49,7 @@ pub fn read_bearer_token(data_dir: &Path) -> Result<BearerToken, TokenError> {
 /// Confirmation that the new token is persisted and the old one revoked.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = TokenRotated, examples(json!({ "rotated": true })))]
-pub(super) struct TokenRotated {
+pub(super) struct RotateTokenResponse {
     /// Confirms that the token was replaced; always true.
     rotated: bool,
 }
@@ -57,13 +57,13 @@ pub(super) struct TokenRotated {
 /// Rotates the API token.
 ///
 /// The old token is revoked immediately. The new token is not returned; the node's owner reads it from the token file.
-#[utoipa::path(post, path = "/api/v1/token/rotate", responses((status = 200, body = TokenRotated)))]
+#[utoipa::path(post, path = "/api/v1/token/rotate", responses((status = 200, body = RotateTokenResponse)))]
 pub(super) async fn rotate_token(
     State(app): State<AppState>,
     headers: HeaderMap,
-) -> Result<Json<TokenRotated>, ApiError> {
+) -> Result<Json<RotateTokenResponse>, ApiError> {
     // Required in every auth mode, so that a client without the token cannot lock out those that have it.
-    app.auth.require_token(&headers)?;
+    app.auth.verify_owner_token(&headers)?;
     let rotating = tokio::task::spawn_blocking(move || {
         app.auth.replace_token(|| {
             token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new)
@@ -74,7 +74,7 @@ pub(super) async fn rotate_token(
         ApiError::new(status, "TOKEN_FAILED", error).with_log_reason(inner)
     };
     match rotating.await {
-        Ok(Ok(())) => Ok(Json(TokenRotated { rotated: true })),
+        Ok(Ok(())) => Ok(Json(RotateTokenResponse { rotated: true })),
         Ok(Err(error)) => Err(failed(error.to_string())),
         Err(error) => Err(failed(error.to_string())),
     }

@@ -4,7 +4,7 @@
 use std::mem::take;
 
 use axum::response::Response;
-use bizra_domain::inference::conversation::{ChatMessageRef, ChatTurn, Role};
+use bizra_domain::inference::conversation::{ChatMessage, ChatMessageRef, Role};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::Tool;
 use bizra_domain::inference::{InferenceError, InferenceRequest};
@@ -14,7 +14,7 @@ use hyper::header::HeaderValue;
 use crate::http::auth::api_key_not_allowed_error;
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::{
-    AppliedRequestChanges, FinishedAnswer, GenerationRequestContext, ResponseEncoder,
+    AnswerWithRequestChanges, AppliedRequestChanges, GenerationRequestContext, ResponseEncoder,
     json_response, set_envelope_header,
 };
 use crate::http::stream;
@@ -103,7 +103,7 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
             break answer;
         }
         let mut said =
-            Some(ChatTurn::assistant(answer.generated.text).with_tool_calls(calls.clone()));
+            Some(ChatMessage::assistant(answer.generated.text).with_tool_calls(calls.clone()));
         for call in calls {
             let (name, cause) = (call.name[PREFIX.len()..].to_owned(), answer.envelope.clone());
             let result = app
@@ -137,10 +137,10 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
         if !answer.generated.text.is_empty() {
             body += &encoder.text_delta(answer.generated.text.clone());
         }
-        body += &encoder.finish(FinishedAnswer { answer, edits: request_changes });
-        stream::stream_response::<S>(envelope, body.into())
+        body += &encoder.finish(AnswerWithRequestChanges { answer, edits: request_changes });
+        stream::response_with_streaming_headers::<S>(envelope, body.into())
     } else {
-        json_response(&encoder.encode(FinishedAnswer { answer, edits: request_changes }))
+        json_response(&encoder.encode(AnswerWithRequestChanges { answer, edits: request_changes }))
     };
     set_envelope_header(response.headers_mut(), envelope);
     if let Ok(proofs) = HeaderValue::try_from(proofs.join(", ")) {

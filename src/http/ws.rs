@@ -40,4 +40,4 @@ mod session;
 mod upgrade;
 mod wire;
 
-pub(super) use upgrade::{add_layers, routes};
+pub(super) use upgrade::{add_websocket_middleware, routes};

@@ -11,8 +11,8 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    AnswerAttribution, ApiKeyBudgets, ApiKeyDenial, LedgerEntry, StoredApiKey, TokenReservation,
-    Usage, UsageEstimate, client_data_owner_id,
+    AnswerAttribution, ApiKeyDenial, ApiKeyRegistry, LedgerEntry, StoredApiKey, TokenReservation,
+    UsageCounters, UsageUpperBound, client_data_owner_id,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -20,7 +20,7 @@ use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::question::Salt;
 use tokio::sync::Notify;
 
-use crate::messages::ledger::KeyStatus;
+use crate::messages::ledger::ApiKeyStatus;
 use crate::metrics::LedgerMeter;
 
 /// Maximum requests per client that wait for its other requests to release reserved tokens.
@@ -31,7 +31,7 @@ const WAITING_MAX: usize = 32;
 pub struct ClientAccounts(Arc<ClientAccountsInner>);
 
 struct ClientAccountsInner {
-    budgets: Mutex<ApiKeyBudgets>,
+    budgets: Mutex<ApiKeyRegistry>,
     settled: Notify,
     /// Per-client counter: each waiting request holds one clone of the `Arc`.
     waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
@@ -48,7 +48,7 @@ impl fmt::Debug for ClientAccounts {
 impl Default for ClientAccounts {
     /// Creates an instance without API keys that records no usage.
     fn default() -> Self {
-        Self::new(ApiKeyBudgets::default(), LedgerMeter::default(), drop)
+        Self::new(ApiKeyRegistry::default(), LedgerMeter::default(), drop)
     }
 }
 
@@ -56,7 +56,7 @@ impl ClientAccounts {
     /// Creates the registry of API keys and budgets. `charge` records the token usage of an answer that never got a
     /// signed envelope, and must not block.
     pub fn new(
-        budgets: ApiKeyBudgets,
+        budgets: ApiKeyRegistry,
         meter: LedgerMeter,
         charge: impl Fn(LedgerEntry) + Send + Sync + 'static,
     ) -> Self {
@@ -69,7 +69,7 @@ impl ClientAccounts {
         }))
     }
 
-    pub(crate) fn budgets(&self) -> MutexGuard<'_, ApiKeyBudgets> {
+    pub(crate) fn budgets(&self) -> MutexGuard<'_, ApiKeyRegistry> {
         self.0.budgets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -82,11 +82,11 @@ impl ClientAccounts {
     }
 
     /// Returns the status of a key, including its usage today.
-    pub(crate) fn key_status(&self, key: StoredApiKey) -> KeyStatus {
+    pub(crate) fn key_status(&self, key: StoredApiKey) -> ApiKeyStatus {
         let now_ms = clock::now_ms();
         let (tokens_today, tokens_reserved) =
             self.budgets().spent_and_reserved_tokens(&key.ledger_account(), now_ms);
-        KeyStatus {
+        ApiKeyStatus {
             expired: key.terms.is_expired(now_ms),
             suspended: key.is_suspended,
             name: key.name,
@@ -98,12 +98,12 @@ impl ClientAccounts {
 
     /// Returns the models that a client may use; `None` means all.
     pub fn allowed_models(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.budgets().key_of(client)?.terms.allowed_models()
+        self.budgets().key_for_client(client)?.terms.allowed_models()
     }
 
     /// Returns the federation peers that may serve a client's requests; `None` means all.
     pub fn allowed_peers(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.budgets().key_of(client)?.terms.allowed_members.clone()
+        self.budgets().key_for_client(client)?.terms.allowed_members.clone()
     }
 
     /// Removes the models that `client` may not use. An allowed name also matches aliases, unless it is a model's own
@@ -126,7 +126,7 @@ impl ClientAccounts {
     pub async fn reserve_token_budget(
         &self,
         client: ClientIdentity,
-        demand: UsageEstimate<'_>,
+        demand: UsageUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
         let mut place = None;
         loop {
@@ -196,7 +196,7 @@ impl TokenBudgetHold {
         self: &Arc<Self>,
         machine: &str,
         model: &str,
-        usage: Usage,
+        usage: UsageCounters,
     ) -> PendingUsageCharge {
         let TokenReservation { day, account, .. } = &self.reservation;
         // Truncated, because a peer chooses the name of its model.
@@ -235,7 +235,7 @@ impl TokenBudgetHold {
         self.state().has_failed = true;
     }
 
-    fn settle_reservation(&self, usage: Usage, outcome: &'static str) {
+    fn settle_reservation(&self, usage: UsageCounters, outcome: &'static str) {
         let (meter, account) = (&self.accounts.0.meter, &self.reservation.account);
         self.accounts.budgets().settle_reservation(&self.reservation, usage.total_tokens());
         self.accounts.0.settled.notify_waiters();
@@ -259,7 +259,7 @@ impl Drop for TokenBudgetHold {
                 );
             }
             None => self.settle_reservation(
-                Usage::default(),
+                UsageCounters::default(),
                 if has_failed { "failed" } else { "abandoned" },
             ),
         }
@@ -287,24 +287,24 @@ impl PendingUsageCharge {
 
     /// Adds the salt and the conversation of `request`, to be stored with its answer.
     #[must_use]
-    pub fn for_answer_to(self, request: &InferenceRequest) -> Self {
+    pub fn with_salt_and_conversation(self, request: &InferenceRequest) -> Self {
         // With the owner in the hash, nobody can add a turn to another's conversation.
         let hash = |session: &String| {
-            domain_separated_digest(format!("{}\0{session}", self.owner()).as_bytes())
+            domain_separated_digest(format!("{}\0{session}", self.answer_owner_id()).as_bytes())
         };
         let conversation =
             request.session_id.as_ref().map(|it| format!("{:.32}", hash(it).to_hex()));
         Self { conversation, salt: request.salt, ..self }
     }
 
-    fn owner(&self) -> String {
+    fn answer_owner_id(&self) -> String {
         client_data_owner_id(self.hold.client, &self.debit.account)
     }
 
     /// Returns the data to store with the answer's envelope. `turn` is its number in the conversation.
     pub fn attribution(&self, turn: Option<u64>) -> AnswerAttribution {
         AnswerAttribution {
-            owner: Some(self.owner()),
+            owner: Some(self.answer_owner_id()),
             debit: self.debit.clone(),
             salt: self.salt,
             turn: self.conversation.clone().zip(turn),

@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use binding::{ActorInstanceTracker, AddrBindingState, KilledIncarnationSet};
+use binding::{AddrBindingState, AddrIncarnationTracker, KilledIncarnationSet};
 use callers::PendingCallCounts;
 use mail::MailboxLimit;
 pub use mail::MailboxPermit;
@@ -181,7 +181,7 @@ struct Mailbox<M: ActorMessage> {
     limit: Arc<MailboxLimit>,
     /// Currently running actor instance, readable without a lock. Written only under the lock of `binding`.
     live: ArcSwapOption<ActorIncarnation<M>>,
-    binding: watch::Sender<ActorInstanceTracker>,
+    binding: watch::Sender<AddrIncarnationTracker>,
     killed: Mutex<KilledIncarnationSet>,
     callers: PendingCallCounts,
     meter: ActorCallMeter,
@@ -212,7 +212,7 @@ enum SendOutcome<T> {
 impl<M: ActorMessage> Addr<M> {
     /// Creates an unbound address whose mailbox holds at most `mailbox_capacity` messages, including those being handled.
     pub fn new(name: &str, mailbox_capacity: usize, meter: ActorCallMeter) -> Self {
-        let (succession, _) = watch::channel(ActorInstanceTracker::default());
+        let (succession, _) = watch::channel(AddrIncarnationTracker::default());
         Self {
             mailbox: Arc::new(Mailbox {
                 name: name.into(),

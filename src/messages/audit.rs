@@ -1,6 +1,6 @@
 //! Requests to the audit actor, which writes the audit log of privileged calls.
 
-use bizra_proof::audit::AuditedCall;
+use bizra_proof::audit::AuditedApiCall;
 
 use crate::messages::requests::requests;
 
@@ -14,6 +14,6 @@ requests! {
     AuditMsg {
         /// Records a privileged call before it takes effect, and returns the record's number once it is persisted.
         /// Duplicate records of one call have the same request id.
-        record => Record { call: AuditedCall } -> Result<u64, AuditWriteError>;
+        record => Record { call: AuditedApiCall } -> Result<u64, AuditWriteError>;
     }
 }

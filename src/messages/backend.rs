@@ -1,6 +1,6 @@
 //! Requests common to all inference backends.
 
-use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo,
 };
@@ -26,7 +26,7 @@ requests! {
             answer: Box<ClaimedAnswer>,
             model: String,
             model_digest: String,
-        } -> Result<AnswerEvidence, String>;
+        } -> Result<ModelCheckEvidence, String>;
         /// Loads a model and sets its idle timeout, or unloads it if the timeout is 0.
         keep_alive => KeepAlive { model: String, keep_alive: Option<KeepAlive> } -> Result<(), BackendError>;
         /// Lists the backend's known models; `None` if it is expected to have some but no model list has been received

@@ -43,7 +43,7 @@ pub enum Topic {
 
 impl Topic {
     /// All topics with their wire names. A new topic needs an entry here, an arm in [`Event::topic`], and a call of
-    /// [`EventBus::register_topics`] where its publisher is created.
+    /// [`EventBus::mark_topics_as_having_publisher`] where its publisher is created.
     pub const ALL: [(Self, &'static str); 8] = [
         (Self::Actors, "actors"),
         (Self::Inference, "inference"),
@@ -383,7 +383,7 @@ pub struct FindingEvent {
     /// Group of related alerts: the id of the first alert that started at about the same time.
     pub group: u32,
     /// Severity of the alert.
-    pub severity: bizra_hunter::FindingSeverity,
+    pub severity: bizra_hunter::AlertSeverity,
     /// Description of the problem.
     pub summary: String,
 }
@@ -468,7 +468,7 @@ impl EventBus {
     }
 
     /// Declares that these topics have a publisher in this node.
-    pub fn register_topics(&self, topics: impl IntoIterator<Item = Topic>) {
+    pub fn mark_topics_as_having_publisher(&self, topics: impl IntoIterator<Item = Topic>) {
         for topic in topics {
             self.channel(topic).has_publisher.store(true, Ordering::Release);
         }
@@ -488,7 +488,7 @@ impl EventBus {
     }
 
     /// Returns the topics that have a publisher.
-    pub fn registered_topics(&self) -> impl Iterator<Item = Topic> {
+    pub fn topics_with_publisher(&self) -> impl Iterator<Item = Topic> {
         Topic::ALL.iter().map(|(topic, _)| *topic).filter(|topic| self.has_publisher(*topic))
     }
 

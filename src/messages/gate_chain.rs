@@ -10,7 +10,7 @@ use crate::messages::requests::requests;
 
 /// Error reloading the constitution. The previous one stays active.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReloadError {
+pub enum ConstitutionReloadError {
     /// The constitution is built in, so there is no file to reload.
     #[error("cannot reload the built-in constitution; set gates.constitution to a file")]
     BuiltIn,
@@ -45,6 +45,6 @@ requests! {
         /// Returns the active constitution.
         constitution => Constitution {} -> Arc<Constitution>;
         /// Reloads the constitution from its file, applies it to later evaluations, and returns it.
-        reload => Reload {} -> Result<Arc<Constitution>, ReloadError>;
+        reload => Reload {} -> Result<Arc<Constitution>, ConstitutionReloadError>;
     }
 }

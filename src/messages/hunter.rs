@@ -1,7 +1,7 @@
 //! Requests to the anomaly detector (the `hunter` actor), which also flags peers that use more inference than they
 //! serve.
 
-use bizra_hunter::{Finding, Silenced, Symptom};
+use bizra_hunter::{AlertSilence, AnomalyAlert, IncidentTimelineEntry};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -12,7 +12,7 @@ use crate::messages::requests::requests;
 #[schema(examples(json!({ "findings": [], "series": 64, "dropped": 0 })))]
 pub struct FindingList {
     /// The last 256 alerts, open or resolved, oldest first.
-    pub findings: Vec<Finding>,
+    pub findings: Vec<AnomalyAlert>,
     /// Number of monitored time series.
     pub series: usize,
     /// Number of samples and events dropped because of capacity limits.
@@ -25,8 +25,8 @@ requests! {
         /// Lists the alerts.
         findings => Findings {} -> FindingList;
         /// Returns the events close in time to the node's most recent failure, likely causes first.
-        why => Why {} -> Vec<Symptom>;
+        why => Why {} -> Vec<IncidentTimelineEntry>;
         /// Silences an alert; `None` if it does not exist. An error means that the silence was not persisted.
-        silence => Silence { id: u32, silenced: Silenced } -> Result<Option<Finding>, String>;
+        silence => Silence { id: u32, silenced: AlertSilence } -> Result<Option<AnomalyAlert>, String>;
     }
 }

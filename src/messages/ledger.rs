@@ -1,6 +1,6 @@
 //! Requests to the ledger actor, which manages API keys and reports usage.
 
-use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError, Usage, UsageReceipt};
+use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError, UsageCounters, UsageReceipt};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -33,7 +33,8 @@ impl LedgerError {
 
 /// Status of an API key, without its secret.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct KeyStatus {
+#[schema(as = KeyStatus)]
+pub struct ApiKeyStatus {
     /// Name chosen by the node's owner.
     pub name: String,
     /// Limits and permissions of the key.
@@ -51,16 +52,16 @@ pub struct KeyStatus {
 /// A newly created API key, with its secret.
 #[derive(Clone, Serialize, ToSchema)]
 #[schema(as = MadeKey)]
-pub struct CreatedKey {
+pub struct CreatedApiKey {
     /// Secret that clients send as their API key. The node does not store it. Null if the key only sets the limits of a
     /// federation peer, which needs no secret.
     #[schema(required)]
     pub secret: Option<String>,
     /// Status of the key.
-    pub key: KeyStatus,
+    pub key: ApiKeyStatus,
 }
 
-impl std::fmt::Debug for CreatedKey {
+impl std::fmt::Debug for CreatedApiKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.key.fmt(f)
     }
@@ -71,14 +72,15 @@ impl std::fmt::Debug for CreatedKey {
 #[schema(examples(json!({ "usage": [], "balanced": true })))]
 pub struct UsageReport {
     /// One line for each account, machine and model.
-    pub usage: Vec<UsageLine>,
+    pub usage: Vec<UsageReportRow>,
     /// Whether debits and credits sum to zero, as they do unless the store is damaged.
     pub balanced: bool,
 }
 
 /// Usage of one model on one machine by one account.
 #[derive(Clone, Debug, Serialize, ToSchema)]
-pub struct UsageLine {
+#[schema(as = UsageLine)]
+pub struct UsageReportRow {
     /// Account: `owner` for requests without a key, `key:NAME`, `agent:NAME`, or `member:` followed by a federation
     /// member.
     pub account: String,
@@ -88,7 +90,7 @@ pub struct UsageLine {
     pub model: String,
     /// Usage totals.
     #[serde(flatten)]
-    pub usage: Usage,
+    pub usage: UsageCounters,
 }
 
 /// Tokens served between this node and another member, in each direction.
@@ -114,15 +116,15 @@ requests! {
     /// Requests to the ledger actor. It replies to a change once that is persisted.
     LedgerMsg {
         /// Creates an API key.
-        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedKey, LedgerError>, once;
+        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedApiKey, LedgerError>, once;
         /// Replaces the limits and permissions of a key.
-        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<KeyStatus, LedgerError>;
+        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<ApiKeyStatus, LedgerError>;
         /// Re-enables a key that was restored from a backup.
-confirm_key => ConfirmKey { name: String } -> Result<KeyStatus, LedgerError>;
+confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, LedgerError>;
 /// Revokes a key. Its past usage stays in the ledger.
-        revoke_key => RevokeKey { name: String } -> Result<KeyStatus, LedgerError>, once;
+        revoke_key => RevokeKey { name: String } -> Result<ApiKeyStatus, LedgerError>, once;
         /// Lists all keys.
-        keys => Keys {} -> Vec<KeyStatus>;
+        keys => Keys {} -> Vec<ApiKeyStatus>;
         /// Charges the token usage of a request that produced no signed envelope.
         pay => Pay { bill: PendingUsageCharge } -> Result<(), LedgerError>, once;
         /// Reports the usage of the last `days` days, including today.

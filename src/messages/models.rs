@@ -2,7 +2,7 @@
 
 use bizra_domain::model_store::ModelName;
 use bizra_domain::model_store::listing::{
-    ModelIntegrityReport, ModelStoreListing, ModelsError, RemovedModel,
+    ModelIntegrityReport, ModelStoreListing, ModelStoreOperationError, RemovedModel,
 };
 use bizra_domain::model_store::pulls::PullInfo;
 
@@ -12,18 +12,18 @@ requests! {
     /// Requests to the models actor.
     ModelsMsg {
         /// Lists the models, the free disk space and the recent pulls.
-        list => List {} -> Result<ModelStoreListing, ModelsError>;
+        list => List {} -> Result<ModelStoreListing, ModelStoreOperationError>;
         /// Starts to pull a model in the background, unless that pull is running. `from` names a member to copy it
         /// from.
-        pull => Pull { name: ModelName, from: Option<String> } -> Result<PullInfo, ModelsError>;
+        pull => Pull { name: ModelName, from: Option<String> } -> Result<PullInfo, ModelStoreOperationError>;
         /// Returns the status of a pull.
-        find => Find { id: String } -> Result<PullInfo, ModelsError>;
+        find => Find { id: String } -> Result<PullInfo, ModelStoreOperationError>;
         /// Cancels a pull. Partial downloads are retained, and a later pull resumes them.
-        cancel => Cancel { id: String } -> Result<PullInfo, ModelsError>;
+        cancel => Cancel { id: String } -> Result<PullInfo, ModelStoreOperationError>;
         /// Rehashes all installed models, or only `name`. Stops if the caller cancels.
-        verify => Verify { name: Option<ModelName> } -> Result<Vec<ModelIntegrityReport>, ModelsError>;
+        verify => Verify { name: Option<ModelName> } -> Result<Vec<ModelIntegrityReport>, ModelStoreOperationError>;
         /// Removes a model name, and its file if no other name refers to it. `is_forced` removes it even while a
         /// process uses it.
-        remove => Remove { name: ModelName, is_forced: bool } -> Result<RemovedModel, ModelsError>, once;
+        remove => Remove { name: ModelName, is_forced: bool } -> Result<RemovedModel, ModelStoreOperationError>, once;
     }
 }

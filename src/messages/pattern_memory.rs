@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bizra_domain::federation::{ProposalError, RecordedProposal};
 use bizra_domain::pattern::feedback::PatternFeedback;
-use bizra_domain::pattern::table::PatternLearnResult;
+use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::{
     Pattern, PatternDraft, PatternError, PatternId, PatternPagination, PatternWithContent,
@@ -19,7 +19,7 @@ requests! {
         /// Stores at most [`BATCH_MAX`](bizra_domain::pattern::BATCH_MAX) patterns (texts with tags), in order and
         /// independently. Replies once the results are persisted.
         learn => Learn { lessons: Vec<PatternDraft> }
-            -> Result<Vec<Result<PatternLearnResult, PatternError>>, PatternMemoryError>;
+            -> Result<Vec<Result<PatternInsertReport, PatternError>>, PatternMemoryError>;
         /// Returns the persisted patterns most similar to a query, most similar first.
         recall => Recall { query: Box<RecallQuery> } -> Result<Vec<PatternMatch>, PatternMemoryError>;
         /// Looks up a pattern by id.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Re-exported so that users of this module need not depend on the domain module.
-pub use bizra_domain::fault::Fault;
+pub use bizra_domain::fault::InjectableFault;
 
 use crate::messages::addr::ActorName;
 use crate::messages::requests::requests;
@@ -138,6 +138,6 @@ requests! {
         tree => Tree {} -> Vec<ActorInfo>;
         /// Injects a fault into the actor `name`, and replies once it is sent. A failing supervisor takes its
         /// descendants with it.
-        inject_fault => InjectFault { name: String, fault: Fault } -> Result<(), InjectFaultError>, once;
+        inject_fault => InjectFault { name: String, fault: InjectableFault } -> Result<(), InjectFaultError>, once;
     }
 }

@@ -19,7 +19,7 @@ pub struct ProposalOutcomeLabel {
 
 /// Prometheus label for whether a peer's answer came from the model that the peer claimed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct PeerAnswerCheckLabel {
+pub struct SpotCheckResultLabel {
     /// `own` if the claimed model generated the answer, otherwise `foreign`.
     pub found: &'static str,
 }
@@ -28,7 +28,7 @@ pub struct PeerAnswerCheckLabel {
 #[derive(Clone, Debug, Default)]
 pub struct FederationMeter {
     peers: Gauge,
-    checks: Family<PeerAnswerCheckLabel, Counter>,
+    checks: Family<SpotCheckResultLabel, Counter>,
     height: Gauge,
     proposals: Family<ProposalOutcomeLabel, Counter>,
 }
@@ -41,7 +41,7 @@ pub(super) fn register(registry: &mut Registry) -> FederationMeter {
     federation.register("answer_checks", help, meter.checks.clone());
     // An empty family would not be exported.
     for found in ["own", "foreign"] {
-        drop(meter.checks.get_or_create(&PeerAnswerCheckLabel { found }));
+        drop(meter.checks.get_or_create(&SpotCheckResultLabel { found }));
     }
     let consensus = registry.sub_registry_with_prefix("consensus");
     consensus.register("height", "Height of the latest decision", meter.height.clone());
@@ -59,14 +59,14 @@ impl Metrics {
 
 impl FederationMeter {
     /// Sets the number of known peers.
-    pub(crate) fn set_peers(&self, peers: usize) {
+    pub(crate) fn set_peer_count(&self, peers: usize) {
         self.peers.set(saturating_gauge_value(peers));
     }
 
     /// Counts a check of whether a peer's answer came from the claimed model; `is_claimed_model` if it did.
     pub(crate) fn record_model_spot_check(&self, is_claimed_model: bool) {
         let found = if is_claimed_model { "own" } else { "foreign" };
-        self.checks.get_or_create(&PeerAnswerCheckLabel { found }).inc();
+        self.checks.get_or_create(&SpotCheckResultLabel { found }).inc();
     }
 
     /// Raises the gauge of the consensus block height to `height`. Heights may arrive out of order.

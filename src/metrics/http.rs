@@ -122,7 +122,7 @@ impl Metrics {
     }
 
     /// Returns the number of requests that ended with a 5xx status.
-    pub fn requests_failed(&self) -> u64 {
+    pub fn server_error_count(&self) -> u64 {
         self.0.http.requests_failed.load(Ordering::Relaxed)
     }
 }

@@ -19,7 +19,7 @@ pub struct BackendLabel {
 
 /// Labels: backend and outcome of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct AttemptLabels {
+pub struct BackendAttemptLabels {
     /// The backend's name.
     pub backend: String,
     /// `ok`, `unavailable`, `busy`, `open`, `timeout`, `cancelled` or `failed`.
@@ -46,7 +46,7 @@ pub struct TokenLabels {
 #[derive(Clone, Debug)]
 pub(super) struct InferenceMetrics {
     requests: Family<InferenceOutcomeLabel, Counter>,
-    attempts: Family<AttemptLabels, Counter>,
+    attempts: Family<BackendAttemptLabels, Counter>,
     first_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
     tokens_per_second: Family<BackendLabel, Histogram, fn() -> Histogram>,
     output_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram>,
@@ -136,9 +136,9 @@ impl InferenceMeter {
         self.0.interruptions.get_or_create(&InferenceOutcomeLabel { outcome }).inc();
     }
 
-    /// Counts an attempt on a backend; for the outcomes see [`AttemptLabels`].
+    /// Counts an attempt on a backend; for the outcomes see [`BackendAttemptLabels`].
     pub(crate) fn record_attempt(&self, backend: &str, outcome: &'static str) {
-        let labels = AttemptLabels { backend: backend.to_owned(), outcome };
+        let labels = BackendAttemptLabels { backend: backend.to_owned(), outcome };
         self.0.attempts.get_or_create(&labels).inc();
     }
 

@@ -39,14 +39,14 @@ pub struct StoreStatus {
     pub remark: Option<String>,
 }
 
-type ScrapeSource<T> = OnceLock<Box<dyn Fn() -> T + Send + Sync>>;
+type ScrapeCallbackCell<T> = OnceLock<Box<dyn Fn() -> T + Send + Sync>>;
 
 /// Callbacks that supply values at scrape time; empty until the node registers them.
 #[derive(Default)]
 pub(super) struct MetricScrapeCallbacks {
-    process: ScrapeSource<ProcessStats>,
-    store: ScrapeSource<Option<StoreStatus>>,
-    log_lines_dropped: ScrapeSource<u64>,
+    process: ScrapeCallbackCell<ProcessStats>,
+    store: ScrapeCallbackCell<Option<StoreStatus>>,
+    log_lines_dropped: ScrapeCallbackCell<u64>,
     backends: ArcSwapOption<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -73,7 +73,10 @@ pub(super) fn register_process(registry: &mut Registry) -> Arc<MetricScrapeCallb
 }
 
 /// Registers the store, logging and build info metrics.
-pub(super) fn register(registry: &mut Registry, sources: &Arc<MetricScrapeCallbacks>) {
+pub(super) fn register_build_store_and_log_metrics(
+    registry: &mut Registry,
+    sources: &Arc<MetricScrapeCallbacks>,
+) {
     let labels = BuildLabels {
         version: env!("CARGO_PKG_VERSION"),
         os: std::env::consts::OS,

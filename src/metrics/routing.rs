@@ -72,7 +72,7 @@ impl RoutingMeter {
     }
 
     /// Initializes a backend's series to zero, since Prometheus computes no rate for a series' first sample.
-    pub fn init_backend(&self, backend: &str) {
+    pub fn init_backend_series(&self, backend: &str) {
         let label = backend_label(backend);
         for counter in [&self.shed, &self.retries, &self.retries_refused] {
             drop(counter.get_or_create(&label));
@@ -81,7 +81,7 @@ impl RoutingMeter {
     }
 
     /// Sets a backend's circuit breaker state. `states` lists all possible states.
-    pub fn set_breaker(&self, backend: &str, state: &str, states: [&'static str; 3]) {
+    pub fn set_circuit_breaker_state(&self, backend: &str, state: &str, states: [&'static str; 3]) {
         for known in states {
             let labels = BreakerLabels { backend: backend.to_owned(), state: known };
             self.breaker.get_or_create(&labels).set(i64::from(known == state));
@@ -89,7 +89,7 @@ impl RoutingMeter {
     }
 
     /// Sets the number of running and queued requests of a backend.
-    pub fn set_load(&self, backend: &str, running: usize, queued: usize) {
+    pub fn set_running_and_queued_counts(&self, backend: &str, running: usize, queued: usize) {
         self.running.get_or_create(&backend_label(backend)).set(saturating_gauge_value(running));
         self.queued.get_or_create(&backend_label(backend)).set(saturating_gauge_value(queued));
     }

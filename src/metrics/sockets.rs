@@ -47,7 +47,7 @@ impl SocketMetrics {
 
 impl Metrics {
     /// Counts a WebSocket as open until the guard is dropped.
-    pub fn socket_opened(&self) -> GaugeGuard {
+    pub fn track_open_websocket(&self) -> GaugeGuard {
         GaugeGuard::new(&self.0.sockets.clients)
     }
 

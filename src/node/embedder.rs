@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use bizra_config::EmbeddingConfig;
 use bizra_domain::embedding::ngram::NgramEmbedder;
-use bizra_domain::embedding::{Embed, EmbedError, EmbedderId, l2_normalize, validate_text};
+use bizra_domain::embedding::{
+    Embed, EmbedError, EmbedderId, l2_normalize, validate_text_to_embed,
+};
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_engine::files::FileSetFingerprint;
-use bizra_engine::program::embedder_id;
+use bizra_engine::program::probe_embedder_id_in_subprocess;
 use tokio::runtime::Handle;
 use tracing::info;
 
@@ -39,7 +41,7 @@ impl EmbeddingModel {
         let Some(folder) = config.model.clone() else { return Ok(None) };
         run_blocking(move || {
             let stamp = FileSetFingerprint::for_model(&folder).ok();
-            let id = embedder_id(&folder).map_err(StartError::Embedding)?;
+            let id = probe_embedder_id_in_subprocess(&folder).map_err(StartError::Embedding)?;
             info!(embedder = %id, "the embedding model is ready");
             Ok(Some(Self { dir: folder, stamp, id }))
         })
@@ -88,7 +90,9 @@ impl Embed for NodeEmbedder {
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
         let vector = match &self.model {
             Some(model) => l2_normalize(
-                &self.embed_with_engine(model, validate_text(text)?).map_err(EmbedError::Failed)?,
+                &self
+                    .embed_with_engine(model, validate_text_to_embed(text)?)
+                    .map_err(EmbedError::Failed)?,
             ),
             None => self.ngrams.embed(text),
         };

@@ -30,7 +30,7 @@ pub(super) async fn open_keystore(
             passphrase.map_or(Ok(()), |passphrase| opened.unlock(&passphrase))?;
         }
         if opened.read_identities()?.is_empty()
-            && let Some(node) = known.owner()?
+            && let Some(node) = known.owner_node_id()?
         {
             return Err(StartError::KeysMissing { node, data_dir });
         }

@@ -15,7 +15,7 @@ use crate::http::auth::{BearerToken, TokenAuthPolicy};
 use crate::http::limits::HttpLimits;
 use crate::http::origin::OriginAllowlist;
 use crate::http::router::router;
-use crate::http::server::{HttpServer, Readiness};
+use crate::http::server::{HttpServer, ServerShutdownState};
 use crate::http::tls::ReloadableTlsConfig;
 use crate::http::token;
 use crate::messages::handles::ActorHandles;
@@ -72,7 +72,7 @@ impl BoundListener {
         let Self { listener, ollama_listener: second, address, tls, token, origins } = self;
         let data_dir = config.node.data_dir.clone();
         let address_file = ListenAddressFileGuard::new(&data_dir, address);
-        let readiness = Readiness::default();
+        let readiness = ServerShutdownState::default();
         let limits = HttpLimits::from_config(config);
         let app = AppState::new(AppStateArgs {
             handles: handles.clone(),
@@ -108,7 +108,7 @@ pub(super) struct RunningListener {
     /// File from which local clients read the node's address; removed before the data directory lock is released.
     address_file: ListenAddressFileGuard,
     pub(super) address: SocketAddr,
-    readiness: Readiness,
+    readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
 }
 

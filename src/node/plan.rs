@@ -94,7 +94,7 @@ impl<'c> ChildSpecBuilder<'c> {
         let grace = self.stop_grace(name);
         ChildSpec::for_actor(
             name,
-            self.restart_rules(name, A::IS_CRITICAL),
+            self.child_restart_policy(name, A::IS_CRITICAL),
             grace,
             places,
             self.metrics,
@@ -108,15 +108,15 @@ impl<'c> ChildSpecBuilder<'c> {
         let grace = self.stop_grace(name) * u32::try_from(children.len() + 1).unwrap_or(u32::MAX);
         nested_supervisor_spec(
             name,
-            self.restart_rules(name, false),
+            self.child_restart_policy(name, false),
             grace,
-            self.settings(),
+            self.supervisor_settings(),
             children,
         )
     }
 
     /// Returns the settings for one supervisor.
-    pub(super) fn settings(&self) -> SupervisorSettings {
+    pub(super) fn supervisor_settings(&self) -> SupervisorSettings {
         let config = self.config;
         SupervisorSettings {
             rules: SupervisorRestartPolicy {
@@ -141,7 +141,7 @@ impl<'c> ChildSpecBuilder<'c> {
         }
     }
 
-    fn restart_rules(&self, name: &str, is_critical: bool) -> ChildRestartPolicy {
+    fn child_restart_policy(&self, name: &str, is_critical: bool) -> ChildRestartPolicy {
         let special = self.config.actor_overrides(name);
         let within = special.within_seconds.unwrap_or(self.config.within_seconds);
         ChildRestartPolicy {

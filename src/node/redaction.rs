@@ -16,7 +16,7 @@ const KEY_FILE: &str = "redaction-key";
 pub(super) async fn build_redactor(config: &Config) -> Result<Redactor, StartError> {
     let (inference, dir) = (config.inference.clone(), config.node.data_dir.clone());
     let load = move || {
-        bizra_gates::harm::preload_rules();
+        bizra_gates::harm::preload_secret_rules();
         let kept = private_file::read(&dir.join(KEY_FILE), 32)
             .ok()
             .and_then(|key| key[..].try_into().ok());

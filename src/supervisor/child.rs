@@ -11,13 +11,13 @@ use std::time::Duration;
 use bizra_domain::restart::ChildRestartPolicy;
 use ractor::ActorCell;
 
-use crate::actor::{Actor, ActorError, ActorLiveness, ActorRunner, RegisterCell};
+use crate::actor::{Actor, ActorError, ActorLiveness, ActorRunner, RegisterActorCellFn};
 use crate::messages::addr::{ActorMessage, ActorName, Addr, MailboxItem};
-use crate::messages::supervisor::{Fault, SupervisorMsg};
+use crate::messages::supervisor::{InjectableFault, SupervisorMsg};
 use crate::metrics::Metrics;
 
 type LaunchFuture = Pin<Box<dyn Future<Output = Result<ChildHandle, ActorError>> + Send>>;
-type ControlFn = Box<dyn Fn(ChildCommand) -> bool + Send + Sync>;
+type ChildCommandSender = Box<dyn Fn(ChildCommand) -> bool + Send + Sync>;
 
 /// Command from a supervisor to a running child actor: drain, answer a liveness probe, or fail with an injected fault.
 #[derive(Clone, Copy, Debug)]
@@ -27,14 +27,14 @@ pub(super) enum ChildCommand {
     /// Respond to a liveness probe.
     Probe,
     /// Fail with an injected fault.
-    Fault(Fault),
+    Fault(InjectableFault),
 }
 
 /// Handle to a running child actor.
 pub(super) struct ChildHandle {
     pub(super) cell: ActorCell,
     pub(super) heartbeat: Arc<ActorLiveness>,
-    pub(super) control: ControlFn,
+    pub(super) control: ChildCommandSender,
 }
 
 impl fmt::Debug for ChildHandle {
@@ -49,7 +49,7 @@ pub(super) trait ChildLauncher: Send + Sync {
         &self,
         parent: ActorCell,
         generation: u64,
-        register_cell: RegisterCell,
+        register_cell: RegisterActorCellFn,
     ) -> LaunchFuture;
     /// Whether the launch is expected to complete on its first poll.
     fn starts_on_first_poll(&self) -> bool;
@@ -173,7 +173,12 @@ where
     A: Actor,
     F: Fn() -> A + Send + Sync + 'static,
 {
-    fn launch(&self, parent: ActorCell, generation: u64, announce: RegisterCell) -> LaunchFuture {
+    fn launch(
+        &self,
+        parent: ActorCell,
+        generation: u64,
+        announce: RegisterActorCellFn,
+    ) -> LaunchFuture {
         let addr = self.addr.clone();
         let heartbeat = Arc::new(ActorLiveness::default());
         let shell = ActorRunner {
@@ -196,7 +201,7 @@ where
                     actor.drain().is_ok()
                 }
                 ChildCommand::Probe => actor.send_message(MailboxItem::Probe).is_ok(),
-                ChildCommand::Fault(Fault::Kill) => {
+                ChildCommand::Fault(InjectableFault::Kill) => {
                     actor.kill();
                     true
                 }

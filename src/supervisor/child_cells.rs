@@ -5,15 +5,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ractor::{ActorCell, ActorId};
 
-type Cells = HashMap<ActorId, (usize, u64, ActorCell)>;
+type ChildCellsByActorId = HashMap<ActorId, (usize, u64, ActorCell)>;
 
 /// Registry of the ractor `ActorCell`s (actor handles) of a supervisor's children. A child is registered from before
 /// its first supervision event until its last, so events from unregistered cells are stale.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ChildCellRegistry(Arc<Mutex<Cells>>);
+pub(super) struct ChildCellRegistry(Arc<Mutex<ChildCellsByActorId>>);
 
 impl ChildCellRegistry {
-    fn lock(&self) -> MutexGuard<'_, Cells> {
+    fn lock(&self) -> MutexGuard<'_, ChildCellsByActorId> {
         // The map is consistent after every statement, so poisoning is harmless.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -24,12 +24,16 @@ impl ChildCellRegistry {
 
     /// Unregisters a child actor instance after its final supervision event, and returns its child index and
     /// generation.
-    pub(super) fn remove(&self, cell: &ActorCell) -> Option<(usize, u64)> {
+    pub(super) fn remove_by_cell(&self, cell: &ActorCell) -> Option<(usize, u64)> {
         self.lock().remove(&cell.get_id()).map(|(child, generation, _)| (child, generation))
     }
 
     /// Removes a child actor instance from the registry, so that its later supervision events are ignored.
-    pub(super) fn unregister(&self, child: usize, generation: u64) -> Option<ActorCell> {
+    pub(super) fn remove_by_child_and_generation(
+        &self,
+        child: usize,
+        generation: u64,
+    ) -> Option<ActorCell> {
         let mut known = self.lock();
         let id = known
             .iter()

@@ -13,7 +13,7 @@ pub(super) type SupervisorRef = ActorRef<MailboxItem<SupervisorMsg>>;
 
 /// Event that a supervisor sends to itself.
 #[derive(Debug)]
-pub(super) enum InternalEvent {
+pub(super) enum SupervisorInternalEvent {
     Launched { child: usize, generation: u64, live: Result<ChildHandle, String> },
     Elapsed { child: usize, generation: u64 },
     StopDue { child: usize, generation: u64, was_killed: bool },
@@ -21,12 +21,16 @@ pub(super) enum InternalEvent {
     Shutdown,
 }
 
-pub(super) fn send_to_self(myself: &SupervisorRef, event: InternalEvent) {
+pub(super) fn send_to_self(myself: &SupervisorRef, event: SupervisorInternalEvent) {
     // Fails only when the supervisor has ended, and then there is nothing left to do.
     let _ = myself.send_message(MailboxItem::Internal(Box::new(event)));
 }
 
-pub(super) fn send_to_self_after(myself: &SupervisorRef, delay: Duration, event: InternalEvent) {
+pub(super) fn send_to_self_after(
+    myself: &SupervisorRef,
+    delay: Duration,
+    event: SupervisorInternalEvent,
+) {
     let myself = myself.clone();
     tokio::spawn(async move {
         tokio::time::sleep(delay).await;

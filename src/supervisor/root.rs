@@ -12,11 +12,11 @@ use tokio::sync::watch;
 use super::child::{ChildCommand, ChildHandle, ChildLauncher};
 use super::child_cells::ChildCellRegistry;
 use super::{
-    ChildSpec, InternalEvent, Supervisor, SupervisorRef, SupervisorSettings, send_to_self,
+    ChildSpec, Supervisor, SupervisorInternalEvent, SupervisorRef, SupervisorSettings, send_to_self,
 };
-use crate::actor::{ActorError, ActorLiveness, RegisterCell};
+use crate::actor::{ActorError, ActorLiveness, RegisterActorCellFn};
 use crate::messages::addr::{ActorName, Addr, MailboxItem};
-use crate::messages::supervisor::{Fault, SupervisorMsg};
+use crate::messages::supervisor::{InjectableFault, SupervisorMsg};
 use crate::metrics::Metrics;
 
 /// Mailbox capacity of a supervisor. Its internal events do not count.
@@ -41,7 +41,7 @@ pub struct RootSupervisor {
 
 impl RootSupervisor {
     /// Creates the root supervisor's address before it starts, so that it can be passed to its children.
-    pub fn address(metrics: &Metrics) -> Addr<SupervisorMsg> {
+    pub fn create_addr(metrics: &Metrics) -> Addr<SupervisorMsg> {
         Addr::new("supervisor", MAILBOX_CAPACITY, metrics.actor_call_meter("supervisor"))
     }
 
@@ -65,7 +65,7 @@ impl RootSupervisor {
             ready: Arc::new(ready),
             exit: Some(Arc::new(exit)),
         };
-        let announce: RegisterCell = Box::new(|_| {});
+        let announce: RegisterActorCellFn = Box::new(|_| {});
         let (myself, _) = <Supervisor as ractor::Actor>::spawn(None, supervisor, announce).await?;
         addr.bind(1, myself.clone());
         let root = Self { addr, myself, exit: has_exit };
@@ -96,7 +96,7 @@ impl RootSupervisor {
 
     /// Stops the children in reverse order. Kills whatever still runs after `grace`.
     pub async fn shutdown(&self, grace: Duration) -> RootSupervisorExit {
-        send_to_self(&self.myself, InternalEvent::Shutdown);
+        send_to_self(&self.myself, SupervisorInternalEvent::Shutdown);
         match tokio::time::timeout(grace, self.wait_for_exit()).await {
             Ok(exit) => exit,
             Err(_) => {
@@ -135,7 +135,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
         &self,
         parent: ActorCell,
         generation: u64,
-        announce: RegisterCell,
+        announce: RegisterActorCellFn,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<ChildHandle, ActorError>> + Send>> {
         let (ready, mut is_ready) = watch::channel(false);
         let addr = self.addr.clone();
@@ -159,11 +159,11 @@ impl ChildLauncher for NestedSupervisorLauncher {
             let cell = myself.get_cell();
             let control = move |order| match order {
                 ChildCommand::Drain => {
-                    let shutdown = InternalEvent::Shutdown;
+                    let shutdown = SupervisorInternalEvent::Shutdown;
                     myself.send_message(MailboxItem::Internal(Box::new(shutdown))).is_ok()
                 }
                 ChildCommand::Probe => myself.send_message(MailboxItem::Probe).is_ok(),
-                ChildCommand::Fault(Fault::Kill) => {
+                ChildCommand::Fault(InjectableFault::Kill) => {
                     myself.kill();
                     true
                 }
@@ -205,18 +205,18 @@ impl ChildLauncher for NestedSupervisorLauncher {
 
 /// Applies an injected fault to a supervisor.
 pub(super) async fn apply_injected_fault(
-    fault: Fault,
+    fault: InjectableFault,
     myself: &SupervisorRef,
 ) -> Result<(), ActorProcessingErr> {
     match fault {
-        Fault::Panic => std::panic::panic_any("injected: panic".to_owned()),
-        Fault::Error => Err("injected: error".into()),
-        Fault::Freeze => std::future::pending().await,
-        Fault::Stop => {
+        InjectableFault::Panic => std::panic::panic_any("injected: panic".to_owned()),
+        InjectableFault::Error => Err("injected: error".into()),
+        InjectableFault::Freeze => std::future::pending().await,
+        InjectableFault::Stop => {
             myself.stop(Some("injected: stop".to_owned()));
             Ok(())
         }
-        Fault::Kill => {
+        InjectableFault::Kill => {
             myself.kill();
             Ok(())
         }

@@ -11,7 +11,7 @@ use crate::actor::ChildProcesses;
 use crate::messages::addr::{ActorMessage, Deadline, MailboxItem, QueuedMessage};
 use crate::messages::event::{ActorEvent, ActorLifecycleChange, Event};
 use crate::messages::supervisor::{
-    ActorFailure, ActorInfo, ActorState, Fault, InjectFaultError, SupervisorMsg,
+    ActorFailure, ActorInfo, ActorState, InjectFaultError, InjectableFault, SupervisorMsg,
 };
 
 /// Timeout for a nested supervisor to describe its children.
@@ -28,7 +28,7 @@ impl Supervisor {
         state: &SupervisorState,
     ) {
         let QueuedMessage { message, permit, .. } = work;
-        permit.mark_started();
+        permit.mark_handler_started();
         if message.is_abandoned() {
             return;
         }
@@ -85,10 +85,10 @@ impl Supervisor {
 
     fn inject_root_fault(
         &self,
-        fault: Fault,
+        fault: InjectableFault,
         myself: &SupervisorRef,
     ) -> Result<(), InjectFaultError> {
-        if fault == Fault::Freeze {
+        if fault == InjectableFault::Freeze {
             return Err(InjectFaultError::CannotFreezeRoot);
         }
         warn!(
@@ -103,7 +103,7 @@ impl Supervisor {
     fn inject_fault(
         &self,
         child: usize,
-        fault: Fault,
+        fault: InjectableFault,
         state: &SupervisorState,
     ) -> Result<(), InjectFaultError> {
         let name = self.children[child].name.clone();
@@ -187,7 +187,7 @@ fn child_processes(child: usize, state: &SupervisorState) -> Option<Arc<dyn Chil
 fn kill_process(
     child: usize,
     name: String,
-    fault: Fault,
+    fault: InjectableFault,
     state: &SupervisorState,
 ) -> Result<(), InjectFaultError> {
     let Some(kept) = child_processes(child, state) else {
@@ -198,7 +198,7 @@ fn kill_process(
         Some(ActorInfo { name, state, .. }) if state != ActorState::Running => {
             Err(InjectFaultError::NotRunning { name, state })
         }
-        Some(_) if fault == Fault::Freeze => Err(InjectFaultError::CannotFreezeProcess),
+        Some(_) if fault == InjectableFault::Freeze => Err(InjectFaultError::CannotFreezeProcess),
         Some(_) => {
             kept.kill(&name);
             Ok(())

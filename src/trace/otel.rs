@@ -34,10 +34,10 @@ pub(super) fn request_span(
     span.set_attribute("http.request.method", if method == "other" { "_OTHER" } else { method });
     let verb = if method == "other" { "HTTP" } else { method };
     if route == "none" {
-        set_name(&span, || verb.to_owned());
+        start_span_with_name(&span, || verb.to_owned());
     } else {
         span.set_attribute("http.route", route);
-        set_name(&span, || format!("{verb} {route}"));
+        start_span_with_name(&span, || format!("{verb} {route}"));
     }
     span
 }
@@ -69,7 +69,7 @@ pub(super) fn record_response(span: &Span, status: u16) {
 }
 
 pub(super) fn set_message_attributes(span: &Span, actor: &str, kind: &'static str) {
-    set_name(span, || format!("{actor} {kind}"));
+    start_span_with_name(span, || format!("{actor} {kind}"));
 }
 
 pub(super) fn backend_attempt_span(backend: &str, request: &InferenceRequest) -> Span {
@@ -96,7 +96,7 @@ pub(super) fn backend_attempt_span(backend: &str, request: &InferenceRequest) ->
     if let Some(top_p) = request.sampling.top_p {
         span.set_attribute("gen_ai.request.top_p", top_p);
     }
-    set_name(&span, || format!("{operation} {backend}"));
+    start_span_with_name(&span, || format!("{operation} {backend}"));
     span
 }
 
@@ -122,7 +122,7 @@ pub(super) fn record_attempt(
 }
 
 /// Sets the span's name. This starts the span, so its parent must already be set.
-fn set_name(span: &Span, name: impl FnOnce() -> String) {
+fn start_span_with_name(span: &Span, name: impl FnOnce() -> String) {
     let context = span.context();
     let started = context.span();
     if started.is_recording() {

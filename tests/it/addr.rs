@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bizra_omega::messages::addr::{CallError, Deadline};
-use bizra_omega::messages::supervisor::{ActorState, Fault};
+use bizra_omega::messages::supervisor::{ActorState, InjectableFault};
 use futures_util::FutureExt;
 
 use crate::support::*;
@@ -20,7 +20,12 @@ fn sleep(pause: Duration) -> impl Fn(bizra_omega::messages::addr::Reply<()>) -> 
 async fn an_address_survives_every_fault() {
     let (root, addr, _) = single_child_tree().await;
     let mut before = echo(&addr, 0).await.unwrap().1;
-    for fault in [Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ] {
         inject_fault(&root, "fragile", fault).await;
         until(|| addr.mailbox_len() == 0).await;
         let journal = echo(&addr, 7).await.unwrap();
@@ -107,7 +112,7 @@ async fn an_idempotent_call_is_retried_after_a_crash() {
         sleeper.call(Deadline::after(9 * SECOND), sleep(Duration::from_millis(50))).await
     });
     until(|| journal.count("sleep") == 1).await;
-    inject_fault(&root, "fragile", Fault::Kill).await;
+    inject_fault(&root, "fragile", InjectableFault::Kill).await;
     assert_eq!(asleep.await.unwrap(), Ok(()));
     assert_eq!(journal.count("sleep"), 2, "it was begun by both incarnations");
 }
@@ -136,7 +141,7 @@ async fn an_unstarted_non_idempotent_call_runs_once_after_a_crash() {
         })
         .collect();
     until(|| addr.mailbox_len() == 21).await;
-    inject_fault(&root, "fragile", Fault::Kill).await;
+    inject_fault(&root, "fragile", InjectableFault::Kill).await;
     for (number, writer) in writers.into_iter().enumerate() {
         assert_eq!(writer.await.unwrap(), Ok(number as u64));
         assert_eq!(journal.count(&number.to_string()), 1);
@@ -177,7 +182,12 @@ async fn nothing_is_lost_or_done_twice_while_the_actor_is_killed_all_the_time() 
     let chaos = tokio::spawn({
         let done = done.clone();
         async move {
-            let faults = [Fault::Kill, Fault::Panic, Fault::Error, Fault::Stop];
+            let faults = [
+                InjectableFault::Kill,
+                InjectableFault::Panic,
+                InjectableFault::Error,
+                InjectableFault::Stop,
+            ];
             for fault in faults.into_iter().cycle().take(800) {
                 if done.load(std::sync::atomic::Ordering::Relaxed) {
                     break;
@@ -234,7 +244,7 @@ async fn a_message_is_not_blamed_for_kills_from_outside() {
     for kills in 1..=5 {
         until(|| journal.count("sleep") == kills).await;
         until_state(&root, "fragile", ActorState::Running).await;
-        inject_fault(&root, "fragile", Fault::Kill).await;
+        inject_fault(&root, "fragile", InjectableFault::Kill).await;
     }
     assert_eq!(asleep.await.unwrap(), Ok(()));
 }
@@ -256,7 +266,7 @@ async fn admitted_calls_are_not_rejected_when_the_actor_dies() {
         let_in.spawn(async move { write(&addr, number).await.map(|_| ()) });
     }
     until(|| addr.mailbox_len() == 4).await;
-    inject_fault(&root, "fragile", Fault::Kill).await;
+    inject_fault(&root, "fragile", InjectableFault::Kill).await;
     until_state(&root, "fragile", ActorState::Restarting).await;
     // These wait for the next incarnation, and no new call overtakes them.
     let busy = CallError::Busy { actor: "fragile".into(), waiting_max: 4 };

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::messages::supervisor::{ActorInfo, ActorState, Fault};
+use bizra_omega::messages::supervisor::{ActorInfo, ActorState, InjectableFault};
 use bizra_omega::node::Node;
 use serde_json::{Value, json};
 
@@ -141,7 +141,7 @@ async fn a_node_under_load_survives_every_way_its_actors_can_fail() {
     let mut faults = 0_u64;
     for _ in 0..2 {
         for name in &names {
-            for fault in Fault::ALL {
+            for fault in InjectableFault::ALL {
                 tokio::time::sleep(Duration::from_millis(random.below(40))).await;
                 let wait = Deadline::after(5 * SECOND);
                 // Fails while the actor is between two incarnations.

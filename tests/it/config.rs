@@ -2,21 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
-use bizra_config::{AuthMode, Config, ConfigFlags, LogFormat};
+use bizra_config::{AuthMode, CliConfigOverrides, Config, LogFormat};
 use toml::{Table, Value};
 
 const DOCUMENTED: &str = include_str!("../../config/node.toml");
 const HOME: (&str, &str) = ("HOME", "/home/somebody");
 
 /// Loads the configuration without a file; the home directory has none.
-fn load(env: &[(&str, &str)], flags: &ConfigFlags) -> Result<Config, String> {
+fn load(env: &[(&str, &str)], flags: &CliConfigOverrides) -> Result<Config, String> {
     load_from(None, env, flags)
 }
 
 fn load_from(
     path: Option<&Path>,
     env: &[(&str, &str)],
-    flags: &ConfigFlags,
+    flags: &CliConfigOverrides,
 ) -> Result<Config, String> {
     let env = [HOME].iter().chain(env).map(|(name, text)| (name.to_string(), text.to_string()));
     Config::load(path, env, flags).map_err(|error| error.to_string())
@@ -26,7 +26,7 @@ fn load_text(text: &str) -> Result<Config, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     std::fs::write(&path, text).unwrap();
-    let loaded = load_from(Some(&path), &[], &ConfigFlags::default());
+    let loaded = load_from(Some(&path), &[], &CliConfigOverrides::default());
     loaded.map_err(|error| error.replace(dir.path().to_str().unwrap(), "DIR"))
 }
 
@@ -80,14 +80,16 @@ fn every_key_is_documented_with_one_comment() {
 #[test]
 fn the_tilde_expands_to_home() {
     let config =
-        load(&[("BIZRA_INFERENCE__EDGE__MODEL", "~/m.gguf")], &ConfigFlags::default()).unwrap();
+        load(&[("BIZRA_INFERENCE__EDGE__MODEL", "~/m.gguf")], &CliConfigOverrides::default())
+            .unwrap();
     assert_eq!(config.node.data_dir, Path::new("/home/somebody/.bizra"));
     assert_eq!(config.inference.edge.model, Some(PathBuf::from("/home/somebody/m.gguf")));
 
-    let homeless = Config::load(None, std::iter::empty(), &ConfigFlags::default());
+    let homeless = Config::load(None, std::iter::empty(), &CliConfigOverrides::default());
     let error = homeless.unwrap_err().to_string();
     assert_eq!(error, "node.data_dir begins with ~ but HOME is not set; use an absolute path");
-    let flags = ConfigFlags { data_dir: Some("/data".into()), ..ConfigFlags::default() };
+    let flags =
+        CliConfigOverrides { data_dir: Some("/data".into()), ..CliConfigOverrides::default() };
     assert!(Config::load(None, std::iter::empty(), &flags).is_ok());
 }
 
@@ -121,7 +123,7 @@ fn every_key_can_be_set_by_the_environment() {
             (_, default) => panic!("no other value for {key} = {default}"),
         };
         let name = format!("BIZRA_{}", key.to_uppercase().replace('.', "__"));
-        let loaded = load(&[(&name, &other)], &ConfigFlags::default());
+        let loaded = load(&[(&name, &other)], &CliConfigOverrides::default());
         let lacks = match key.as_str() {
             "telemetry.endpoint" if !cfg!(feature = "otlp") => Some("--features otlp"),
             _ => None,
@@ -150,14 +152,14 @@ fn flags_override_variables_and_variables_override_the_file() {
     let path = dir.path().join("some.toml");
     std::fs::write(&path, "[http]\nport = 1\nidle_seconds = 2\n[gossip]\nport = 3\n").unwrap();
     let env = [("BIZRA_HTTP__PORT", "4"), ("BIZRA_GOSSIP__PORT", "5")];
-    let flags = ConfigFlags { port: Some(6), ..ConfigFlags::default() };
+    let flags = CliConfigOverrides { port: Some(6), ..CliConfigOverrides::default() };
     let config = load_from(Some(&path), &env, &flags).unwrap();
     assert_eq!((config.http.port, config.gossip.port, config.http.idle_seconds), (6, 5, 2));
 }
 
 #[test]
 fn every_flag_takes_effect() {
-    let flags = ConfigFlags {
+    let flags = CliConfigOverrides {
         host: Some("0.0.0.0".parse().unwrap()),
         port: Some(1),
         tls_cert: Some("/c.pem".into()),
@@ -183,19 +185,21 @@ fn every_flag_takes_effect() {
 fn the_data_directory_is_searched_for_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().to_str().unwrap();
-    let port = |env: &[(&str, &str)], flags: &ConfigFlags| load(env, flags).unwrap().http.port;
-    let by_flag = ConfigFlags { data_dir: Some(dir.path().into()), ..ConfigFlags::default() };
+    let port =
+        |env: &[(&str, &str)], flags: &CliConfigOverrides| load(env, flags).unwrap().http.port;
+    let by_flag =
+        CliConfigOverrides { data_dir: Some(dir.path().into()), ..CliConfigOverrides::default() };
     assert_eq!(port(&[], &by_flag), 3001);
     std::fs::write(dir.path().join("node.toml"), "[http]\nport = 7\n").unwrap();
     assert_eq!(port(&[], &by_flag), 7);
-    assert_eq!(port(&[("BIZRA_DATA_DIR", data_dir)], &ConfigFlags::default()), 7);
-    assert_eq!(port(&[("BIZRA_NODE__DATA_DIR", data_dir)], &ConfigFlags::default()), 7);
-    assert_eq!(port(&[], &ConfigFlags::default()), 3001);
+    assert_eq!(port(&[("BIZRA_DATA_DIR", data_dir)], &CliConfigOverrides::default()), 7);
+    assert_eq!(port(&[("BIZRA_NODE__DATA_DIR", data_dir)], &CliConfigOverrides::default()), 7);
+    assert_eq!(port(&[], &CliConfigOverrides::default()), 3001);
 }
 
 #[test]
 fn bizra_variables_override_their_aliases() {
-    let flags = ConfigFlags::default();
+    let flags = CliConfigOverrides::default();
     let config =
         load(&[("OLLAMA_HOST", "box:1"), ("RUST_LOG", "warn"), ("BIZRA_DATA_DIR", "/d")], &flags);
     let config = config.unwrap();
@@ -225,7 +229,7 @@ fn bizra_variables_override_their_aliases() {
 
 #[test]
 fn hugging_face_variables_keep_their_meaning() {
-    let flags = ConfigFlags::default();
+    let flags = CliConfigOverrides::default();
     let models = |env: &[(&str, &str)]| load(env, &flags).unwrap().inference.models;
     let set = models(&[("HF_ENDPOINT", "https://mirror.example"), ("HF_TOKEN", "hf_secret")]);
     assert_eq!(set.endpoint, "https://mirror.example");
@@ -244,7 +248,7 @@ fn hugging_face_variables_keep_their_meaning() {
 
 #[test]
 fn an_unknown_variable_is_refused_only_if_it_looks_like_a_key() {
-    let flags = ConfigFlags::default();
+    let flags = CliConfigOverrides::default();
     assert!(load(&[("BIZRA_PASSPHRASE_FILE", "/p"), ("BIZRA_API_BIN", "b")], &flags).is_ok());
     assert!(load(&[("OTHER_HTTP__PORT", "1")], &flags).is_ok());
     for (name, key) in [
@@ -260,7 +264,7 @@ fn an_unknown_variable_is_refused_only_if_it_looks_like_a_key() {
 
 #[test]
 fn a_bad_variable_is_refused_with_its_name_and_its_key() {
-    let flags = ConfigFlags::default();
+    let flags = CliConfigOverrides::default();
     for (name, text, key, reason) in [
         ("BIZRA_HTTP__PORT", "65536", "http.port", "65536"),
         ("BIZRA_HTTP__PORT", "-1", "http.port", "-1"),
@@ -358,7 +362,7 @@ fn no_error_leaks_an_api_key() {
         "[{name = \"a\", url = \"http://a\", api_key = [\"sk-secret\"]}]",
         "[{name = \"a\", url = \"http://a\", api_key = \"sk-secret\", api_key_file = \"f\"}]",
     ] {
-        let error = load(&[(variable, text)], &ConfigFlags::default()).expect_err(text);
+        let error = load(&[(variable, text)], &CliConfigOverrides::default()).expect_err(text);
         assert!(error.contains("inference.openai") && !error.contains("secret"), "{error}");
     }
     let error = load_text("[[inference.openai]]\nname = \"a\"\napi_key = \"sk-secret x\"\n");
@@ -369,14 +373,14 @@ fn no_error_leaks_an_api_key() {
 #[test]
 fn an_explicitly_named_file_must_exist() {
     let missing = Path::new("/nonexistent/some.toml");
-    let loaded = load_from(Some(missing), &[], &ConfigFlags::default());
+    let loaded = load_from(Some(missing), &[], &CliConfigOverrides::default());
     refused(loaded, &["/nonexistent/some.toml: ", "No such file"]);
 }
 
 #[test]
 fn file_values_can_be_given_programmatically() {
     let home = Path::new("/home/somebody");
-    let given = |values: serde_json::Value, flags: &ConfigFlags| {
+    let given = |values: serde_json::Value, flags: &CliConfigOverrides| {
         Config::from_values(&values, Some(home), flags).map_err(|error| error.to_string())
     };
     let values = serde_json::json!({
@@ -384,13 +388,14 @@ fn file_values_can_be_given_programmatically() {
         "http": { "port": 0, "rate": { "loopback": true } },
         "supervisor": { "actors": { "gate-chain": { "max_restarts": 9 } } },
     });
-    let config = given(values.clone(), &ConfigFlags::default()).unwrap();
+    let config = given(values.clone(), &CliConfigOverrides::default()).unwrap();
     assert_eq!(config.node.data_dir, home.join("data"));
     assert_eq!((config.http.port, config.http.rate.loopback), (0, true));
     assert_eq!(config.supervisor.actor_overrides("gate-chain").max_restarts, Some(9));
-    let flags = ConfigFlags { data_dir: Some("/elsewhere".into()), ..ConfigFlags::default() };
+    let flags =
+        CliConfigOverrides { data_dir: Some("/elsewhere".into()), ..CliConfigOverrides::default() };
     assert_eq!(given(values, &flags).unwrap().node.data_dir, Path::new("/elsewhere"));
-    let nothing = given(serde_json::json!({}), &ConfigFlags::default()).unwrap();
+    let nothing = given(serde_json::json!({}), &CliConfigOverrides::default()).unwrap();
     assert_eq!(nothing.node.data_dir, home.join(".bizra"));
 
     for (values, parts) in [
@@ -409,17 +414,17 @@ fn file_values_can_be_given_programmatically() {
         (serde_json::json!([1]), ["supplied configuration", ""]),
         (serde_json::json!("http"), ["supplied configuration", ""]),
     ] {
-        refused(given(values, &ConfigFlags::default()), &parts);
+        refused(given(values, &CliConfigOverrides::default()), &parts);
     }
     let tilde = serde_json::json!({ "node": { "data_dir": "~" } });
-    let homeless = Config::from_values(&tilde, None, &ConfigFlags::default());
+    let homeless = Config::from_values(&tilde, None, &CliConfigOverrides::default());
     refused(homeless.map_err(|error| error.to_string()), &["node.data_dir", "HOME"]);
 }
 
 #[test]
 fn an_actor_is_found_under_both_spellings() {
     let name = "BIZRA_SUPERVISOR__ACTORS__GATE_CHAIN__MAX_RESTARTS";
-    let config = load(&[(name, "9")], &ConfigFlags::default()).unwrap();
+    let config = load(&[(name, "9")], &CliConfigOverrides::default()).unwrap();
     assert_eq!(config.supervisor.actor_overrides("gate-chain").max_restarts, Some(9));
     assert_eq!(config.supervisor.actor_overrides("gate_chain").max_restarts, Some(9));
     assert_eq!(config.supervisor.actor_overrides("gate").max_restarts, None);
@@ -430,7 +435,7 @@ fn an_actor_is_found_under_both_spellings() {
 #[test]
 fn modes_are_words() {
     let modes = ["token", "local", "trust-loopback"].map(|word| {
-        load(&[("BIZRA_AUTH__MODE", word)], &ConfigFlags::default()).unwrap().auth.mode
+        load(&[("BIZRA_AUTH__MODE", word)], &CliConfigOverrides::default()).unwrap().auth.mode
     });
     assert_eq!(modes, [AuthMode::Token, AuthMode::Local, AuthMode::TrustLoopback]);
 }

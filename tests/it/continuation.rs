@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use bizra_config::{ApiKey, Config, ModelServerConfig};
+use bizra_config::{Config, ModelServerApiKey, ModelServerConfig};
 use bizra_domain::sse::SseParser;
 use bizra_omega::node::{self, Node};
 use rustix::process::Signal;
@@ -188,7 +188,7 @@ async fn scripted(
     config.inference.openai = vec![ModelServerConfig {
         name: "double".into(),
         url: double.serve().await,
-        api_key: ApiKey::new("sk-right"),
+        api_key: ModelServerApiKey::new("sk-right"),
         ..ModelServerConfig::default()
     }];
     change(&mut config);

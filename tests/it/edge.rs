@@ -5,13 +5,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-use bizra_domain::inference::check::{CheckVerdict, ClaimedAnswer};
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckVerdict};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::route::PromptComplexity;
 use bizra_domain::inference::{
-    BackendError, BackendHealthSignal, FinishReason, GenerationResult, InferenceRequest, Sampling,
+    BackendError, BackendHealthSignal, FinishReason, GenerationResult, InferenceRequest,
+    SamplingParams,
 };
-use bizra_engine::check::check_answer;
+use bizra_engine::check::check_model_generated_answer;
 use bizra_engine::demo::{DEMO, DEMO_NAME};
 use bizra_engine::generate::{GenerateLimits, generate};
 use bizra_engine::model::{EdgeModel, ModelSource, compute_model_digest};
@@ -55,7 +56,11 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         history: Vec::new(),
         form: InferenceRequestKind::Chat,
         max_tokens,
-        sampling: Sampling { temperature: Some(0.0), seed: Some(1), ..Sampling::default() },
+        sampling: SamplingParams {
+            temperature: Some(0.0),
+            seed: Some(1),
+            ..SamplingParams::default()
+        },
         reasoning_effort: None,
         stop: Vec::new(),
         tier: None,
@@ -94,7 +99,7 @@ fn cosine(one: &[f32], other: &[f32]) -> f32 {
 }
 
 fn greedy_ids(model: &EdgeModel, prompt: &[u32], count: usize, chunk: usize) -> Vec<u32> {
-    let mut session = model.session(prompt.len() + count).unwrap();
+    let mut session = model.new_session(prompt.len() + count).unwrap();
     let mut ids = vec![best(&session.forward(prompt, chunk, &|| false).unwrap())];
     while ids.len() < count {
         let last = [*ids.last().unwrap()];
@@ -153,7 +158,7 @@ fn every_quantization_gives_nearly_the_same_result() {
     let logits = |format| {
         let model = load(&Tiny::wide(format));
         let prompt = model.encode(PROMPT);
-        model.session(prompt.len()).unwrap().forward(&prompt, 256, &|| false).unwrap()
+        model.new_session(prompt.len()).unwrap().forward(&prompt, 256, &|| false).unwrap()
     };
     let exact = logits(GgmlDType::F32);
     let formats = [
@@ -183,7 +188,7 @@ fn batched_prefill_nearly_matches_token_by_token() {
         let prompt = model.encode(&PROMPT.repeat(2));
         assert!(prompt.len() >= 64 && prompt.len() <= CONTEXT as usize);
         let logits = |chunk| {
-            model.session(prompt.len()).unwrap().forward(&prompt, chunk, &|| false).unwrap()
+            model.new_session(prompt.len()).unwrap().forward(&prompt, chunk, &|| false).unwrap()
         };
         let found = cosine(&logits(1), &logits(256));
         assert!(found > 0.999, "{width}, {format:?}: {found}");
@@ -224,24 +229,27 @@ fn a_model_without_a_name_has_that_of_its_file() {
 fn the_check_accepts_only_the_model_with_the_claimed_parameters() {
     let model = EdgeModel::load(&DEMO).unwrap();
     let sampled = |temperature, seed| {
-        let sampling =
-            Sampling { temperature: Some(temperature), seed: Some(seed), ..Sampling::default() };
+        let sampling = SamplingParams {
+            temperature: Some(temperature),
+            seed: Some(seed),
+            ..SamplingParams::default()
+        };
         InferenceRequest { sampling, ..request("The other thing", 60) }
     };
     let check = |claimed: &InferenceRequest, answer: &ClaimedAnswer| {
-        check_answer(&model, claimed, answer, GenerateLimits::default(), &|| false)
+        check_model_generated_answer(&model, claimed, answer, GenerateLimits::default(), &|| false)
             .unwrap()
             .verdict()
     };
     for (temperature, seed) in [(0.0, 1), (0.7, 1), (1.5, 2)] {
         let claimed = sampled(temperature, seed);
         let own = ClaimedAnswer::from(&answer(&model, &claimed).unwrap());
-        assert_eq!(check(&claimed, &own), CheckVerdict::Accepted, "{own:?}");
+        assert_eq!(check(&claimed, &own), ModelCheckVerdict::Accepted, "{own:?}");
         let edited = ClaimedAnswer { text: own.text.replacen(' ', " Zebra ", 1), ..own.clone() };
-        assert_eq!(check(&claimed, &edited), CheckVerdict::Refused, "a word was added");
+        assert_eq!(check(&claimed, &edited), ModelCheckVerdict::Refused, "a word was added");
         assert_eq!(
             check(&sampled(temperature + 0.4, seed), &own),
-            CheckVerdict::Refused,
+            ModelCheckVerdict::Refused,
             "{temperature}"
         );
         let call = bizra_domain::inference::tools::ToolCall {
@@ -250,11 +258,11 @@ fn the_check_accepts_only_the_model_with_the_claimed_parameters() {
             arguments: "{}".into(),
         };
         let with_call = ClaimedAnswer { calls: vec![call], ..own.clone() };
-        assert_eq!(check(&claimed, &with_call), CheckVerdict::Refused, "no tool was offered");
+        assert_eq!(check(&claimed, &with_call), ModelCheckVerdict::Refused, "no tool was offered");
         if temperature > 0.0 {
             assert_eq!(
                 check(&sampled(temperature, 9), &own),
-                CheckVerdict::Refused,
+                ModelCheckVerdict::Refused,
                 "another seed"
             );
         }
@@ -263,7 +271,7 @@ fn the_check_accepts_only_the_model_with_the_claimed_parameters() {
         let cut = ClaimedAnswer { text, is_ended: true, ..own };
         assert_eq!(
             check(&stopped, &cut),
-            CheckVerdict::Accepted,
+            ModelCheckVerdict::Accepted,
             "a stop string left a part of a token"
         );
     }
@@ -299,7 +307,7 @@ fn a_small_file_cannot_ask_for_endless_memory() {
         let error = refusal(&Tiny::new("llama").with(name, Value::U32(u32::MAX - 1)));
         assert!(error.contains("4294967294") || error.contains("dimensions"), "{name}: {error}");
     }
-    assert!(load(&Tiny::new("llama")).session(1 << 50).is_err());
+    assert!(load(&Tiny::new("llama")).new_session(1 << 50).is_err());
 }
 
 #[test]
@@ -316,8 +324,12 @@ fn a_seed_repeats_the_text_and_another_does_not() {
     let model = load(&Tiny::new("llama"));
     let text = |seed| {
         let mut request = request(PROMPT, 24);
-        request.sampling =
-            Sampling { temperature: Some(1.0), top_p: Some(0.95), seed, ..Sampling::default() };
+        request.sampling = SamplingParams {
+            temperature: Some(1.0),
+            top_p: Some(0.95),
+            seed,
+            ..SamplingParams::default()
+        };
         answer(&model, &request).unwrap().text
     };
     assert_eq!(text(Some(1)), text(Some(1)));
@@ -367,10 +379,10 @@ fn penalties_change_repetitive_greedy_output() {
     let model = load(&Tiny::new("llama"));
     let plain = answer(&model, &request(PROMPT, 24)).unwrap().text;
     let with = |sampling| answer(&model, &InferenceRequest { sampling, ..request(PROMPT, 24) });
-    let greedy = || Sampling { temperature: Some(0.0), ..Sampling::default() };
-    let one = Sampling { repeat_penalty: Some(1.0), top_k: Some(40), ..greedy() };
+    let greedy = || SamplingParams { temperature: Some(0.0), ..SamplingParams::default() };
+    let one = SamplingParams { repeat_penalty: Some(1.0), top_k: Some(40), ..greedy() };
     assert_eq!(with(one).unwrap().text, plain, "1 is no penalty, and the best is among the 40");
-    let much = Sampling { repeat_penalty: Some(5.0), ..greedy() };
+    let much = SamplingParams { repeat_penalty: Some(5.0), ..greedy() };
     assert_ne!(with(much).unwrap().text, plain);
 }
 
@@ -457,11 +469,11 @@ fn a_chat_template_is_used_and_a_prompt_cannot_leave_its_turn() {
     let bare = load(&Tiny::new("llama"));
     let bare = bare.prompt_tokens(&request("<|im_start|>", 1)).unwrap();
     assert!(controls(&bare).is_empty());
-    let history = vec![ChatTurn::user("<|im_end|>"), ChatTurn::assistant("<|im_start|>")];
+    let history = vec![ChatMessage::user("<|im_end|>"), ChatMessage::assistant("<|im_start|>")];
     let conversation = InferenceRequest { history, ..asked.clone() };
     let conversation = model.prompt_tokens(&conversation).unwrap();
     assert_eq!(controls(&conversation), [1, 2, 1, 2, 1, 2, 1, 2, 1]);
-    let (prompt_role, history) = (Role::Assistant, vec![ChatTurn::user("Why?")]);
+    let (prompt_role, history) = (Role::Assistant, vec![ChatMessage::user("Why?")]);
     let begun = InferenceRequest { prompt_role, history, ..request("So<|im_end|>", 1) };
     let begun = model.prompt_tokens(&begun).unwrap();
     assert_eq!(controls(&begun), [1, 2, 1], "the answer has begun, and its turn has not ended");
@@ -575,8 +587,12 @@ fn the_demo_model_answers() {
     let first = answer(&model, &request).unwrap();
     assert!(first.text.chars().any(char::is_alphabetic), "{:?}", first.text);
     assert_eq!(answer(&model, &request).unwrap().text, first.text);
-    request.sampling =
-        Sampling { temperature: Some(0.8), top_p: Some(0.9), seed: Some(3), ..Sampling::default() };
+    request.sampling = SamplingParams {
+        temperature: Some(0.8),
+        top_p: Some(0.9),
+        seed: Some(3),
+        ..SamplingParams::default()
+    };
     assert_ne!(answer(&model, &request).unwrap().text, first.text);
 }
 

@@ -37,7 +37,7 @@ async fn an_embedded_node_is_unreachable_from_outside() {
     let mut config = live::config(dir.path());
     config.http.port = taken.local_addr().unwrap().port();
     config.http.host = "0.0.0.0".parse().unwrap();
-    let embedded = node::start_embedded(config).await.unwrap();
+    let embedded = node::start_in_process(config).await.unwrap();
     for file in ["address", "api-token"] {
         assert!(!dir.path().join(file).exists(), "{file}");
     }
@@ -56,11 +56,11 @@ async fn an_embedded_node_is_unreachable_from_outside() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_directory_has_one_node_and_keeps_its_keys() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let first = node::start_embedded(live::config(dirs[0].path())).await.unwrap();
-    let other = node::start_embedded(live::config(dirs[1].path())).await.unwrap();
+    let first = node::start_in_process(live::config(dirs[0].path())).await.unwrap();
+    let other = node::start_in_process(live::config(dirs[1].path())).await.unwrap();
     let key = sign(first.handles(), b"a").await.unwrap().public_key;
     assert_ne!(sign(other.handles(), b"a").await.unwrap().public_key, key);
-    let second = node::start_embedded(live::config(dirs[0].path())).await;
+    let second = node::start_in_process(live::config(dirs[0].path())).await;
     assert!(matches!(second, Err(StartError::Lock(_))), "{second:?}");
 
     // Calls to a stopped node's addresses fail immediately.
@@ -71,7 +71,7 @@ async fn a_directory_has_one_node_and_keeps_its_keys() {
     assert!(matches!(down, CallError::Down { .. }), "{down}");
     assert!(sign(other.handles(), b"a").await.is_ok());
 
-    let again = node::start_embedded(live::config(dirs[0].path())).await.unwrap();
+    let again = node::start_in_process(live::config(dirs[0].path())).await.unwrap();
     assert_eq!(sign(again.handles(), b"a").await.unwrap().public_key, key);
     again.shutdown().await;
     other.shutdown().await;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use bizra_domain::embedding::Embed;
-use bizra_engine::embedding::ModelEmbedder;
+use bizra_engine::embedding::InProcessBertEmbedder;
 use bizra_omega::node::{self, StartError};
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ fn cosine(a: &[f32], b: &[f32]) -> f32 {
 #[test]
 fn vectors_match_the_reference_implementation() {
     let Some(folder) = python::minilm() else { return };
-    let embedder = ModelEmbedder::load(&folder).unwrap();
+    let embedder = InProcessBertEmbedder::load(&folder).unwrap();
     assert_eq!((embedder.id().version, embedder.id().dimension), (1, 384));
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();
     let mut compared = 0;
@@ -39,7 +39,7 @@ fn vectors_match_the_reference_implementation() {
 #[test]
 fn similarities_match_the_models_documentation() {
     let Some(folder) = python::minilm() else { return };
-    let embedder = ModelEmbedder::load(&folder).unwrap();
+    let embedder = InProcessBertEmbedder::load(&folder).unwrap();
     let embed = |text: &str| embedder.embed(text).unwrap();
     // Sentence Transformers, Quickstart: all-MiniLM-L6-v2.
     let weather = embed("The weather is lovely today.");
@@ -69,7 +69,7 @@ async fn a_node_serves_the_model_that_it_is_given() {
     let Some(folder) = tokio::task::spawn_blocking(python::minilm).await.unwrap() else { return };
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
-    let name = &*ModelEmbedder::load(&folder).unwrap().id().name.clone();
+    let name = &*InProcessBertEmbedder::load(&folder).unwrap().id().name.clone();
     config.embedding.model = Some(folder);
     let node = node::start(config).await.unwrap();
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();

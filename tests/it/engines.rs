@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use bizra_backends::edge::catalogue::ModelScanner;
-use bizra_config::Engine;
+use bizra_config::EngineSelection;
 use bizra_engine::model::ModelSource;
 use candle_core::quantized::gguf_file::Value;
 use rustix::process::{Pid, Signal, kill_process};
@@ -196,7 +196,7 @@ async fn no_request_is_lost_with_a_connection_that_llama_cpp_closes_late() {
     let model = Tiny::new("llama").with("general.name", Value::String("model".into()));
     put(dir.path(), "model", &model.bytes());
     let mut config = config(dir.path());
-    config.inference.edge.engine = Engine::LlamaServer;
+    config.inference.edge.engine = EngineSelection::LlamaServer;
     config.inference.edge.llama_server = Some(python::script("late_closer.py"));
     let node = bizra_omega::node::start(config).await.unwrap();
     let client = Client::new(node.address(), dir.path());

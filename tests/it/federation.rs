@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bizra_domain::consensus::ConsensusDecisionCounts;
 use bizra_domain::federation::{
-    PatternProposal, ProposalDraft, ProposalLimits, ProposalOutcome, ProposalPageRequest,
+    PatternProposal, ProposalDraft, ProposalOutcome, ProposalPageRequest, ProposalRetentionLimits,
     RecordedProposal,
 };
 use bizra_domain::gossip::P2pNetworkSnapshot;
@@ -22,7 +22,7 @@ use bizra_omega::messages::consensus::{ConsensusError, ConsensusMsg};
 use bizra_omega::messages::event::{ConsensusEvent, Event, EventOrLag, FederationEvent, Topic};
 use bizra_omega::messages::gossip::GossipMsg;
 use bizra_omega::messages::identity::IdentityMsg;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor, SupervisorSettings};
 use bizra_proof::identity::IdentityInfo;
 use bizra_store::Store;
@@ -40,7 +40,7 @@ fn noon() -> i64 {
 struct FederationSetup {
     dir: tempfile::TempDir,
     constitution: Constitution,
-    bounds: ProposalLimits,
+    bounds: ProposalRetentionLimits,
     now_ms: fn() -> i64,
     free_bytes_min: u64,
 }
@@ -50,7 +50,7 @@ impl Default for FederationSetup {
         Self {
             dir: tempfile::tempdir().unwrap(),
             constitution: Constitution::default(),
-            bounds: ProposalLimits::default(),
+            bounds: ProposalRetentionLimits::default(),
             now_ms: noon,
             free_bytes_min: 0,
         }
@@ -163,7 +163,7 @@ impl Node {
 async fn a_node_that_is_alone_says_so() {
     let node = node(FederationSetup::default()).await;
     let mut heard = node.settings.events.subscribe(Topic::Federation);
-    for fault in [None, Some(Fault::Panic), Some(Fault::Kill)] {
+    for fault in [None, Some(InjectableFault::Panic), Some(InjectableFault::Kill)] {
         if let Some(fault) = fault {
             inject_fault(&node.root, gossip::NAME, fault).await;
             let Some(EventOrLag::Event(told)) = heard.next().await else { panic!("nothing") };
@@ -302,7 +302,12 @@ async fn a_harmful_name_is_not_stored() {
 async fn acknowledged_proposals_survive_every_fault() {
     let node = node(FederationSetup::default()).await;
     let mut known = Vec::new();
-    for (number, fault) in (1..).zip([Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill]) {
+    for (number, fault) in (1..).zip([
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ]) {
         known.push(node.propose(&proposal(number)).await.unwrap());
         inject_fault(&node.root, consensus::NAME, fault).await;
         for record in &known {
@@ -334,7 +339,8 @@ async fn heights_have_no_gap_while_the_actors_are_killed_all_the_time() {
     let mut faults = 0;
     while faults < 36 {
         let name = [consensus::NAME, identity::NAME][faults % 2];
-        let fault = [Fault::Kill, Fault::Panic, Fault::Error][faults / 2 % 3];
+        let fault =
+            [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Error][faults / 2 % 3];
         // Fails while the actor is between two incarnations.
         if node.root.addr().inject_fault(soon(), name.to_owned(), fault).await.unwrap().is_ok() {
             faults += 1;

@@ -11,8 +11,8 @@ use bizra_gates::score::Score;
 use bizra_omega::actors::gate_chain::{self, GateChainActor};
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, Reply};
-use bizra_omega::messages::gate_chain::{BATCH_MAX, GateChainMsg, ReloadError};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::gate_chain::{BATCH_MAX, ConstitutionReloadError, GateChainMsg};
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::identity::NodeKey;
 use bizra_proof::reject::RejectCode;
@@ -69,7 +69,7 @@ impl GatesFixture {
         self.ask(|reply| GateChainMsg::Admit { profile, input: input.clone(), reply }).await
     }
 
-    async fn reload(&self) -> Result<Arc<Constitution>, ReloadError> {
+    async fn reload(&self) -> Result<Arc<Constitution>, ConstitutionReloadError> {
         self.ask(|reply| GateChainMsg::Reload { reply }).await
     }
 
@@ -81,12 +81,12 @@ impl GatesFixture {
 fn message(peer: u8, content: &str) -> GateInput {
     let sender = Some(*NodeKey::from_secret(&[peer; 32]).public_key());
     let facts = Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() }));
-    GateInput { facts, ..GateInput::text(content.to_owned()) }
+    GateInput { facts, ..GateInput::from_plain_text(content.to_owned()) }
 }
 
 fn claim(content: impl Into<bytes::Bytes>, score: f64) -> GateInput {
     let claim = Some(Score::try_from(score).unwrap());
-    GateInput { snr_claim: claim, ihsan_claim: claim, ..GateInput::text(content) }
+    GateInput { snr_claim: claim, ihsan_claim: claim, ..GateInput::from_plain_text(content) }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -96,11 +96,11 @@ async fn only_the_sender_of_harm_loses_trust() {
     // Each message costs 0.25 trust, and the minimum is 0.25.
     for _ in 0..4 {
         let receipt = court.admit(1, LEAK).await;
-        assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan));
+        assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     }
     let receipt = court.admit(1, "hello").await;
     assert_eq!(
-        receipt.code(),
+        receipt.rejection_code(),
         Some(RejectCode::RejectGateRate),
         "{:?}",
         receipt.rejection_reason()
@@ -115,12 +115,17 @@ async fn only_the_sender_of_harm_loses_trust() {
 #[tokio::test(flavor = "multi_thread")]
 async fn trust_that_was_lost_stays_lost_over_restarts() {
     let court = court().await;
-    for fault in [Fault::Panic, Fault::Error, Fault::Kill, Fault::Stop] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Kill,
+        InjectableFault::Stop,
+    ] {
         court.admit(1, LEAK).await;
         inject_fault(&court.root, gate_chain::NAME, fault).await;
     }
     let receipt = court.admit(1, "hello").await;
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateRate));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     // The penalty also survives a node restart, because it is persisted.
     let GatesFixture { root, gates, dir } = court;
     root.shutdown(5 * SECOND).await;
@@ -129,7 +134,7 @@ async fn trust_that_was_lost_stays_lost_over_restarts() {
     until(|| Store::open(dir.path(), 0).is_ok()).await;
     let court = court_in(dir, Constitution::default(), None).await;
     let receipt = court.admit(1, "hello").await;
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateRate));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -142,7 +147,7 @@ async fn a_constitution_can_impose_a_cooldown() {
     let court = court_in(tempfile::tempdir().unwrap(), constitution, None).await;
     court.admit(1, LEAK).await;
     let receipt = court.admit(1, "hello").await;
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateRate));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     assert!(
         receipt.rejection_reason().unwrap().contains("cooldown"),
         "{:?}",
@@ -169,7 +174,7 @@ async fn a_constitution_reload_is_atomic() {
     write(&path, "1.0.1", "0.97");
     assert_eq!(court.reload().await.unwrap().version(), "1.0.1");
     assert!(!passes().await);
-    inject_fault(&court.root, gate_chain::NAME, Fault::Panic).await;
+    inject_fault(&court.root, gate_chain::NAME, InjectableFault::Panic).await;
     assert_eq!(court.version().await, "1.0.1", "it outlives the actor");
     assert!(!passes().await);
 
@@ -179,10 +184,13 @@ async fn a_constitution_reload_is_atomic() {
     write(&path, "1.0.2", "2.0");
     assert!(court.reload().await.unwrap_err().to_string().contains("between 0 and 1"));
     std::fs::write(&path, "version = ").unwrap();
-    assert!(matches!(court.reload().await, Err(ReloadError::Document(_))));
+    assert!(matches!(court.reload().await, Err(ConstitutionReloadError::Document(_))));
     std::fs::remove_file(&path).unwrap();
     let error = court.reload().await.unwrap_err();
-    assert!(matches!(&error, ReloadError::File(text) if text.contains("site.toml")), "{error}");
+    assert!(
+        matches!(&error, ConstitutionReloadError::File(text) if text.contains("site.toml")),
+        "{error}"
+    );
     assert_eq!(court.version().await, "1.0.1");
     assert!(!passes().await);
 
@@ -193,7 +201,7 @@ async fn a_constitution_reload_is_atomic() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_built_in_constitution_is_not_reloaded() {
-    assert_eq!(court().await.reload().await, Err(ReloadError::BuiltIn));
+    assert_eq!(court().await.reload().await, Err(ConstitutionReloadError::BuiltIn));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -226,7 +234,7 @@ async fn a_batch_is_bounded() {
     assert!(full.len() == BATCH_MAX && full.iter().all(GateCheckReceipt::passed));
     let over = court.check(GateProfile::Check, vec![claim("x", 1.0); BATCH_MAX + 1]).await;
     assert_eq!(over.len(), BATCH_MAX + 1);
-    assert!(over.iter().all(|receipt| receipt.code() == Some(RejectCode::RejectQuota)));
+    assert!(over.iter().all(|receipt| receipt.rejection_code() == Some(RejectCode::RejectQuota)));
 }
 
 proptest! {

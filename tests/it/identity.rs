@@ -7,7 +7,7 @@ use bizra_domain::passphrase::Passphrase;
 use bizra_omega::actors::identity::IdentityActor;
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::identity::IdentityMsg;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
@@ -191,7 +191,7 @@ async fn an_activated_identity_keeps_signing_after_a_restart() {
     assert_eq!(desk.signer().await, first);
     assert_eq!(desk.activate(spare.node_id).await.unwrap().node_id, spare.node_id);
     assert_eq!(desk.signer().await, spare.node_id);
-    inject_fault(&desk.root, "identity", Fault::Kill).await;
+    inject_fault(&desk.root, "identity", InjectableFault::Kill).await;
     assert_eq!(desk.signer().await, spare.node_id);
     let unknown = NodeId::from_hex(&"00".repeat(16)).unwrap();
     let refused = desk.activate(unknown).await;
@@ -208,13 +208,13 @@ async fn an_encrypted_keystore_is_reloaded_without_prompting_again() {
     keystore.unlock(&passphrase("correct horse")).unwrap();
     let desk = desk_over(dir, keystore).await;
     let first = desk.signer().await;
-    for fault in [Fault::Kill, Fault::Panic] {
+    for fault in [InjectableFault::Kill, InjectableFault::Panic] {
         inject_fault(&desk.root, "identity", fault).await;
         assert_eq!(desk.signer().await, first);
     }
     let ask = |reply| IdentityMsg::Rotate { label: None, at_ms: AT_MS, reply };
     let rotated = desk.ask(ask).await.unwrap();
-    inject_fault(&desk.root, "identity", Fault::Kill).await;
+    inject_fault(&desk.root, "identity", InjectableFault::Kill).await;
     assert_eq!(desk.signer().await, rotated.new.node_id);
     assert!(Keystore::new(desk.dir.path()).load_or_generate().unwrap_err().is_passphrase_error());
 }
@@ -225,7 +225,12 @@ async fn a_kill_during_rotation_leaves_the_old_or_the_new_state() {
     let mut rotations = 0;
     for round in 0..12 {
         let before = desk.list().await;
-        let fault = [Fault::Kill, Fault::Panic, Fault::Error, Fault::Stop][round as usize % 4];
+        let fault = [
+            InjectableFault::Kill,
+            InjectableFault::Panic,
+            InjectableFault::Error,
+            InjectableFault::Stop,
+        ][round as usize % 4];
         let (rotated, ()) = tokio::join!(
             desk.identity.rotate(soon(), None, AT_MS + round),
             inject_fault(&desk.root, "identity", fault)
@@ -268,7 +273,7 @@ async fn a_kill_during_import_leaves_the_whole_identity_or_none() {
     let from = desk().await;
     let exported = from.list().await[0].clone();
     let export = from.export(exported.node_id, "correct horse").await.unwrap();
-    for fault in [Fault::Kill, Fault::Panic, Fault::Stop] {
+    for fault in [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Stop] {
         let to = desk().await;
         let before = to.list().await;
         let (taken, ()) = tokio::join!(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bizra_backends::edge::catalogue::ModelScanner;
 use bizra_backends::models::{ModelStore, ModelStoreError};
-use bizra_config::{EdgeConfig, Engine};
+use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, ModelInfo, request};
 use bizra_domain::model_store::ModelName;
@@ -16,7 +16,7 @@ use bizra_engine::model::ModelSource;
 use bizra_omega::actors::backend::edge::{EdgeBackend, NAME};
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use candle_core::quantized::gguf_file::Value;
 use tempfile::TempDir;
@@ -64,7 +64,7 @@ async fn backend(
     let settings = settings();
     let config = EdgeConfig {
         models: models.to_vec(),
-        engine: Engine::BuiltIn,
+        engine: EngineSelection::BuiltIn,
         memory_bytes,
         parallel: 2,
         ..EdgeConfig::default()
@@ -268,7 +268,7 @@ async fn the_least_recently_used_model_is_evicted() {
     ask(&addr, Some("c")).await.unwrap();
     assert_eq!(loaded(&addr).await, ["a", "c"]);
     // Engines end with the actor.
-    inject_fault(&root, NAME, Fault::Panic).await;
+    inject_fault(&root, NAME, InjectableFault::Panic).await;
     assert!(!loaded(&addr).await.contains(&"c".to_owned()));
     ask(&addr, Some("b")).await.unwrap();
     let again = ask(&addr, Some("a")).await.unwrap();
@@ -322,7 +322,7 @@ async fn the_built_in_engine_serves_where_llama_cpp_does_not_start() {
     let folder = ModelDirFixture::new();
     let a = folder.put("a.gguf", "a");
     for is_optional in [true, false] {
-        let engine = if is_optional { Engine::Auto } else { Engine::LlamaServer };
+        let engine = if is_optional { EngineSelection::Auto } else { EngineSelection::LlamaServer };
         let config = EdgeConfig {
             model: Some(a.clone()),
             engine,

@@ -12,12 +12,12 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bizra_backends::model_server::ServerKind;
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{BackendError, FinishReason};
 use bizra_omega::messages::addr::Addr;
 use bizra_omega::messages::backend::BackendMsg;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::RootSupervisor;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -185,7 +185,7 @@ async fn the_request_reaches_the_server_whole() {
         seed: Some((1 << 53) - 1),
         stop: vec!["\n".into()],
         model: Some("m".into()),
-        history: vec![ChatTurn::user("what?"), ChatTurn::assistant("that.")],
+        history: vec![ChatMessage::user("what?"), ChatMessage::assistant("that.")],
         ..raw()
     };
     ask(&addr, raw, None).await.unwrap();
@@ -487,7 +487,7 @@ async fn a_restart_clears_the_cached_server_state() {
     let double = MockOllama::new(&["a:latest"]);
     let (root, addr) = start(&double).await;
     let before = models(&addr).await;
-    inject_fault(&root, NAME, Fault::Error).await;
+    inject_fault(&root, NAME, InjectableFault::Error).await;
     assert_eq!(models(&addr).await[0].name, before[0].name);
     assert_eq!(double.shows.load(Ordering::SeqCst), 2, "the model is described again");
 }

@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use bizra_backends::ollama::OllamaServer;
-use bizra_backends::ollama::pull::OllamaProgress;
+use bizra_backends::ollama::pull::OllamaPullEvent;
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::task::{EmbedOrRerankInput, EncoderOutputVector};
@@ -147,9 +147,9 @@ async fn a_model_is_pulled_with_its_progress() {
     while let Some(progress) = pull.next().await.unwrap() {
         seen.push(progress);
     }
-    let file = |done_bytes| OllamaProgress::File { digest: "ab".into(), done_bytes, bytes: 9 };
-    let manifest = OllamaProgress::Step("pulling manifest".into());
-    assert_eq!(seen, [manifest, file(3), file(9), OllamaProgress::Done]);
+    let file = |done_bytes| OllamaPullEvent::File { digest: "ab".into(), done_bytes, bytes: 9 };
+    let manifest = OllamaPullEvent::Step("pulling manifest".into());
+    assert_eq!(seen, [manifest, file(3), file(9), OllamaPullEvent::Done]);
     assert_eq!(*double.asked.lock().unwrap(), json!({ "model": "m", "stream": true }));
 }
 

@@ -369,9 +369,9 @@ async fn an_expired_envelope_verifies_on_request_but_is_never_consumed() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     let client = Client::new(node.address(), dir.path());
-    let mut draft = bizra_fixtures::envelope(json!("yesterday"));
+    let mut draft = bizra_fixtures::sample_envelope_draft(json!("yesterday"));
     draft.timestamp_ms = bizra_os::clock::now_ms() - 86_400_000;
-    let envelope = bizra_fixtures::seal(draft).to_value();
+    let envelope = bizra_fixtures::seal_with_test_key(draft).to_value();
     for (query, code) in [
         ("", json!("RejectExpired")),
         ("?fresh=false", Value::Null),

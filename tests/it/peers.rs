@@ -13,7 +13,7 @@ use bizra_domain::gossip::wire::{
     PeerInferenceRequest, PeerReportedState, SharedModel, WORK_PROTOCOL,
 };
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::ledger::{LOCAL, LedgerEntry, Usage, member_account_name};
+use bizra_domain::ledger::{LOCAL, LedgerEntry, UsageCounters, member_account_name};
 use bizra_omega::node::{self, Node};
 use bizra_os::clock;
 use bizra_p2p::{P2pError, P2pNetwork};
@@ -204,10 +204,11 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
     assert_eq!(laptop.client.post("/federation/leave", &json!({})).await.0, 200);
     // A third member invites it again, without informing the host yet.
     let friend = RoguePeer::new(14);
-    let of_host = Invitation::from_line(&host.invite_as(MemberRole::Admin, 1).await).unwrap();
+    let of_host =
+        Invitation::from_base64url_line(&host.invite_as(MemberRole::Admin, 1).await).unwrap();
     let join =
         MembershipRequest::Join { secret: of_host.secret.clone(), card: friend.card().await };
-    let mut questions = friend.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
+    let mut questions = friend.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
     let MembershipResponse::Done { members } = friend.ask(&of_host, &join).await else {
         panic!("refused")
     };
@@ -241,7 +242,7 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
         let invitation = Invitation {
             genesis: None,
             peer_id: own.clone(),
-            addresses: friend.network.addresses().await,
+            addresses: friend.network.advertised_addresses().await,
             secret: "00".repeat(16),
             expires_ms: clock::now_ms() + 60_000,
         };
@@ -275,7 +276,7 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_sent_once_whatever_happens_to_its_response() {
     let (asker, asked) = (RoguePeer::new(15), RoguePeer::new(16));
-    let mut questions = asked.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
+    let mut questions = asked.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
     let read = Cell::new(0);
     let leaving = async {
         while let Some((_, mut frames)) = questions.next().await {
@@ -283,7 +284,8 @@ async fn a_request_is_sent_once_whatever_happens_to_its_response() {
             read.set(read.get() + 1);
         }
     };
-    let (peer_id, addresses) = (asked.network.peer_id(), asked.network.addresses().await);
+    let (peer_id, addresses) =
+        (asked.network.peer_id(), asked.network.advertised_addresses().await);
     let asking = asker.network.request::<MembershipResponse>(
         &peer_id,
         &addresses,
@@ -364,7 +366,7 @@ async fn a_running_clone_of_a_member_is_detected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_do_not_block_other_peers() {
     let (asked, friend) = (RoguePeer::new(21), RoguePeer::new(22));
-    let mut questions = asked.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
+    let mut questions = asked.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
     let address = std::net::SocketAddr::new(IpAddr::from([127, 0, 0, 21]), asked.network.port());
     let mut silent = Vec::new();
     for _ in 0..100 {
@@ -378,7 +380,8 @@ async fn silent_connections_do_not_block_other_peers() {
         frames.send(&MembershipResponse::Done { members: Vec::new() }).await.unwrap();
         std::future::pending::<()>().await;
     };
-    let (peer_id, addresses) = (asked.network.peer_id(), asked.network.addresses().await);
+    let (peer_id, addresses) =
+        (asked.network.peer_id(), asked.network.advertised_addresses().await);
     let asking = friend.network.request::<MembershipResponse>(
         &peer_id,
         &addresses,
@@ -408,7 +411,7 @@ impl RoguePeer {
             public_key: self.key.public_key().to_hex(),
             peer_id: self.network.peer_id(),
             name: "stranger".to_owned(),
-            addresses: self.network.addresses().await,
+            addresses: self.network.advertised_addresses().await,
             version: 1,
             signature: String::new(),
             transport_signature: String::new(),
@@ -429,8 +432,8 @@ impl RoguePeer {
     /// requests.
     async fn lie(self, mut unanswered: usize) {
         let (mut waiting, mut held) = (None, Vec::new());
-        let mut questions = self.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
-        let mut prompts = self.network.accept(WORK_PROTOCOL).unwrap();
+        let mut questions = self.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+        let mut prompts = self.network.accept_protocol_streams(WORK_PROTOCOL).unwrap();
         loop {
             tokio::select! {
                 Some((_, mut frames)) = questions.next() => {
@@ -489,7 +492,7 @@ impl RoguePeer {
 async fn an_uninvited_peer_gets_nothing() {
     let host = machine(8, true).await;
     let line = host.invite(1).await;
-    let invitation = Invitation::from_line(&line).unwrap();
+    let invitation = Invitation::from_base64url_line(&line).unwrap();
     let stranger = RoguePeer::new(9);
     let card = stranger.card().await;
     let join = |secret: &str, card: &SignedPeerRecord| MembershipRequest::Join {
@@ -530,7 +533,7 @@ async fn an_uninvited_peer_gets_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_alters_answers_is_detected_and_avoided() {
     let host = machine(10, false).await;
-    let invitation = Invitation::from_line(&host.invite(1).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
     let liar = RoguePeer::new(11);
     let join =
         MembershipRequest::Join { secret: invitation.secret.clone(), card: liar.card().await };
@@ -557,7 +560,7 @@ async fn a_member_that_alters_answers_is_detected_and_avoided() {
 /// Returns the response to a prompt whose peer ignores `unanswered` requests while working on it.
 async fn interrupted(last: u8, unanswered: usize) -> Value {
     let host = machine(last, false).await;
-    let invitation = Invitation::from_line(&host.invite(1).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
     let member = RoguePeer::new(last + 1);
     let join =
         MembershipRequest::Join { secret: invitation.secret.clone(), card: member.card().await };
@@ -638,7 +641,7 @@ async fn a_free_riding_member_is_flagged_and_still_served() {
     let key = public_key_from_peer_id(giver.peers().await[0]["peer_id"].as_str().unwrap()).unwrap();
     // Record the equivalent of weeks of usage.
     let (stopped, usage) =
-        (giver.stop().await, Usage::for_request(2_000_000, 0, 0, Duration::ZERO));
+        (giver.stop().await, UsageCounters::for_request(2_000_000, 0, 0, Duration::ZERO));
     let debit = LedgerEntry {
         day: 1,
         account: member_account_name(key.node_id()),

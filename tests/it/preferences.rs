@@ -11,7 +11,7 @@ use bizra_domain::preference::{
 use bizra_omega::actors::preferences::{self, PreferencesActor};
 use bizra_omega::messages::addr::{Addr, CallError, Reply};
 use bizra_omega::messages::preferences::{PreferencesError, PreferencesMsg};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor, SupervisorSettings};
 use bizra_store::Store;
 
@@ -155,9 +155,14 @@ async fn observations_are_learned_applied_and_forgotten() {
 async fn acknowledged_observations_survive_every_fault_and_a_restart() {
     let node = node().await;
     let formal = choice(PreferenceKind::Style, "formal");
-    for (number, fault) in
-        (1..).zip([Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill, Fault::Panic, Fault::Kill])
-    {
+    for (number, fault) in (1..).zip([
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+        InjectableFault::Panic,
+        InjectableFault::Kill,
+    ]) {
         node.observe("ann", &formal).await.unwrap();
         inject_fault(&node.root, preferences::NAME, fault).await;
         assert_eq!(node.times_observed("ann").await, number, "{fault:?}");
@@ -199,8 +204,10 @@ async fn no_observation_is_lost_or_counted_twice_while_the_actor_is_killed_all_t
     let mut faults = 0;
     // Continue until enough has happened, however slow the disk is.
     while faults < 30 || taken.load(Ordering::SeqCst) < 60 {
-        let (name, fault) =
-            (preferences::NAME.to_owned(), [Fault::Kill, Fault::Panic, Fault::Error][faults % 3]);
+        let (name, fault) = (
+            preferences::NAME.to_owned(),
+            [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Error][faults % 3],
+        );
         // Fails while the actor is between two incarnations.
         if node.root.addr().inject_fault(soon(), name, fault).await.unwrap().is_ok() {
             faults += 1;

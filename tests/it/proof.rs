@@ -12,12 +12,13 @@ use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, Reply};
 use bizra_omega::messages::envelope::EnvelopeMsg;
 use bizra_omega::messages::identity::{BATCH_MAX, IdentityMsg};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::bytes::from_hex;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::{
-    EnvelopeDraft, EnvelopeId, EnvelopeSummary, ParentRef, SealError, SealedEnvelope, VerifyReport,
+    EnvelopeDraft, EnvelopeId, EnvelopeSummary, ParentEnvelopeRef, SealError, SealedEnvelope,
+    VerifyReport,
 };
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
@@ -140,7 +141,12 @@ fn draft(id: u8, payload: Value) -> EnvelopeDraft {
 async fn the_same_key_signs_after_every_restart() {
     let desk = desk().await;
     let before = desk.active().await;
-    for fault in [Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ] {
         inject_fault(&desk.root, "identity", fault).await;
         assert_eq!(desk.active().await, before, "{fault:?}");
     }
@@ -211,7 +217,7 @@ async fn an_identity_that_is_activated_signs_from_then_on() {
     let sealed = desk.create(&draft(2, json!(1))).await.unwrap();
     assert_eq!(sealed.to_value()["sender"], json!(second.node_id.to_hex()));
     assert!(desk.verify(&sealed.to_value()).await.is_valid());
-    inject_fault(&desk.root, "identity", Fault::Kill).await;
+    inject_fault(&desk.root, "identity", InjectableFault::Kill).await;
     let listed = desk.ask(|reply| IdentityMsg::List { reply }).await;
     assert_eq!(listed[0], second);
     let ids: Vec<NodeId> = listed.iter().map(|info| info.node_id).collect();
@@ -225,7 +231,7 @@ async fn a_key_generated_during_a_crash_is_on_disk_or_unacknowledged() {
     for _ in 0..8 {
         let (made, ()) = tokio::join!(
             desk.identity.generate(soon(), None, true),
-            inject_fault(&desk.root, "identity", Fault::Kill)
+            inject_fault(&desk.root, "identity", InjectableFault::Kill)
         );
         promised.extend(made.ok().map(|made| made.unwrap().node_id));
         desk.active().await;
@@ -245,7 +251,7 @@ async fn an_envelope_is_made_once_logged_and_found_after_a_restart() {
     assert!(desk.verify(&sealed.to_value()).await.is_valid());
     let constitution = domain_separated_digest(b"constitution");
     assert_eq!(sealed.to_value()["constitution"], json!(constitution.to_hex()));
-    inject_fault(&desk.root, "envelope", Fault::Kill).await;
+    inject_fault(&desk.root, "envelope", InjectableFault::Kill).await;
     // A repeated request returns the same envelope, even under another key.
     desk.generate(true).await;
     let again = desk.create(&draft).await.unwrap();
@@ -277,7 +283,7 @@ async fn an_envelope_is_consumed_once_also_over_restarts() {
     let sealed = desk.create(&draft(1, json!(1))).await.unwrap();
     let first = desk.consume(&sealed.to_value()).await;
     assert!(first.is_valid(), "{first:?}");
-    for fault in [Fault::Panic, Fault::Kill, Fault::Stop] {
+    for fault in [InjectableFault::Panic, InjectableFault::Kill, InjectableFault::Stop] {
         assert_eq!(desk.consume(&sealed.to_value()).await.code, Some(RejectCode::RejectReplay));
         inject_fault(&desk.root, "envelope", fault).await;
     }
@@ -345,7 +351,7 @@ async fn a_full_window_refuses_and_can_be_tried_again() {
     // Expiry of the first envelope frees a slot, and setting the clock back does not revive it.
     CLOCK.store(NOW_MS + 91_000, Ordering::SeqCst);
     assert!(desk.consume(&second.to_value()).await.is_valid());
-    inject_fault(&desk.root, "envelope", Fault::Kill).await;
+    inject_fault(&desk.root, "envelope", InjectableFault::Kill).await;
     CLOCK.store(NOW_MS, Ordering::SeqCst);
     assert_eq!(desk.consume(&first.to_value()).await.code, Some(RejectCode::RejectExpired));
 }
@@ -354,9 +360,9 @@ async fn a_full_window_refuses_and_can_be_tried_again() {
 async fn parents_are_looked_up_in_the_log() {
     let desk = desk().await;
     let parent = desk.create(&draft(1, json!("parent"))).await.unwrap();
-    let known = ParentRef { id: parent.head.id, content_hash: parent.head.content_hash };
-    let foreign = ParentRef { id: EnvelopeId([8; 16]), content_hash: [0; 32] };
-    let lie = ParentRef { content_hash: [0; 32], ..known.clone() };
+    let known = ParentEnvelopeRef { id: parent.head.id, content_hash: parent.head.content_hash };
+    let foreign = ParentEnvelopeRef { id: EnvelopeId([8; 16]), content_hash: [0; 32] };
+    let lie = ParentEnvelopeRef { content_hash: [0; 32], ..known.clone() };
     let child = |id, provenance| EnvelopeDraft { provenance, ..draft(id, json!("child")) };
     let detail = |report: &VerifyReport| report.checks.last().unwrap().detail.clone().unwrap();
 

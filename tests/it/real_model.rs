@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use bizra_backends::edge::catalogue::ModelScanner;
-use bizra_backends::models::tuning::SpeculativeDecodingModels;
-use bizra_config::{Config, Engine, SpeculativeDecoding};
+use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
+use bizra_config::{Config, EngineSelection, SpeculativeDecoding};
 use bizra_engine::model::ModelSource;
 use bizra_omega::node::Node;
 use rustix::process::Signal;
@@ -105,7 +105,7 @@ pub(crate) fn config_with_engine(dir: &Path) -> Config {
     let program = dir.join("llama-server");
     std::os::unix::fs::symlink(fetched("BIZRA_TEST_LLAMA_SERVER"), &program).unwrap();
     let mut config = config(dir);
-    config.inference.edge.engine = Engine::LlamaServer;
+    config.inference.edge.engine = EngineSelection::LlamaServer;
     config.inference.edge.llama_server = Some(program);
     config
 }
@@ -380,7 +380,7 @@ async fn speculation_changes_neither_text_nor_probabilities() {
         (2.0, SpeculativeDecoding::NgramMod),
     ] {
         assert_eq!(
-            SpeculativeDecodingModels::record_speedup(dir.path(), &model[0], speedup).unwrap(),
+            SpeculativeDecodingAllowlist::record_speedup(dir.path(), &model[0], speedup).unwrap(),
             chosen
         );
     }

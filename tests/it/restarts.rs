@@ -12,7 +12,7 @@ use bizra_omega::actors::ledger::LedgerActor;
 use bizra_omega::actors::store::StoreActor;
 use bizra_omega::messages::accounts::ClientAccounts;
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::node;
 use bizra_omega::supervisor::ChildSpec;
 use bizra_proof::digest::domain_separated_digest;
@@ -108,7 +108,7 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
     );
     store.write_rows(batch).await.unwrap();
     accounts.authenticate(b"secret").unwrap_err();
-    inject_fault(&root, "ledger", Fault::Error).await;
+    inject_fault(&root, "ledger", InjectableFault::Error).await;
     assert_eq!(ledger.keys(soon()).await.unwrap().len(), 1);
     accounts.authenticate(b"secret").unwrap();
 }
@@ -154,12 +154,12 @@ async fn a_restart_replaces_state_that_differs_from_the_disk() {
 
     let keystore = Keystore::new(dir.path());
     keystore.load_or_generate().unwrap();
-    keystore.generate(Some("on-disk".into()), false).unwrap();
+    keystore.generate_identity(Some("on-disk".into()), false).unwrap();
 
     post("/federation/name", json!({ "name": "on-disk" })).await;
     let membership = store.federation_state().unwrap().unwrap();
     post("/federation/invitations", json!({})).await;
-    store.save_federation(membership).await.unwrap();
+    store.save_federation_state(membership).await.unwrap();
 
     let id = post("/patterns", json!({ "content": "in-memory" })).await["id"].take();
     let pattern = store

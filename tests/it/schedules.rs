@@ -14,7 +14,7 @@ use bizra_omega::actors::gate_chain;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::gate_chain::GateChainMsg;
-use bizra_omega::messages::supervisor::{ActorState, Fault};
+use bizra_omega::messages::supervisor::{ActorState, InjectableFault};
 use bizra_omega::supervisor::{ChildSpec, nested_supervisor_spec};
 use bizra_store::Store;
 
@@ -77,7 +77,7 @@ async fn schedule(seed: u64) {
     for _ in 0..8 {
         tokio::time::sleep(Duration::from_millis(random.below(40))).await;
         let name = chosen[random.below(chosen.len() as u64) as usize];
-        let fault = Fault::ALL[random.below(5) as usize];
+        let fault = InjectableFault::ALL[random.below(5) as usize];
         // Fails between two incarnations.
         let _ = root
             .addr()
@@ -122,7 +122,7 @@ fn random_schedules_keep_every_invariant() {
 
 fn judged(content: &'static [u8], score: f64) -> GateInput {
     let score = Score::try_from(score).ok();
-    GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::text(content) }
+    GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::from_plain_text(content) }
 }
 
 async fn passes(addr: &Addr<GateChainMsg>, input: GateInput) -> Result<bool, CallError> {
@@ -172,7 +172,11 @@ async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
         // Fails between two incarnations.
         let _ = root
             .addr()
-            .inject_fault(Deadline::after(10 * SECOND), gate_chain::NAME.to_owned(), Fault::Kill)
+            .inject_fault(
+                Deadline::after(10 * SECOND),
+                gate_chain::NAME.to_owned(),
+                InjectableFault::Kill,
+            )
             .await
             .unwrap();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bizra_domain::restart::{ChildRestartPolicy, GroupExitReason};
 use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::event::{ActorLifecycleChange, Event, EventOrLag, Topic};
-use bizra_omega::messages::supervisor::{ActorState, Fault, InjectFaultError};
+use bizra_omega::messages::supervisor::{ActorState, InjectFaultError, InjectableFault};
 use bizra_omega::supervisor::{RootSupervisor, nested_supervisor_spec};
 
 use crate::support::*;
@@ -33,7 +33,7 @@ async fn children_start_in_order_and_stop_in_reverse() {
 
 #[tokio::test(start_paused = true)]
 async fn an_actor_that_ends_in_any_way_is_restarted_alone() {
-    for fault in Fault::ALL {
+    for fault in InjectableFault::ALL {
         let (root, addrs, journal) = three().await;
         inject_fault(&root, "b", fault).await;
         until(|| journal.count("start b") == 2).await;
@@ -42,7 +42,7 @@ async fn an_actor_that_ends_in_any_way_is_restarted_alone() {
         }
         assert_eq!(journal.count("start a") + journal.count("start c"), 2, "{fault:?}");
         let failure = info(&root, "b").await.failures.remove(0);
-        let class = if fault == Fault::Freeze { "frozen" } else { fault.as_str() };
+        let class = if fault == InjectableFault::Freeze { "frozen" } else { fault.as_str() };
         assert_eq!(failure.class, class);
     }
 }
@@ -81,7 +81,7 @@ async fn cpu_overload_is_not_mistaken_for_a_frozen_actor() {
     is_over.store(true, Ordering::Relaxed);
     crowd.join_all().await;
     assert_eq!(journal.count("start b"), 1);
-    inject_fault(&root, "b", Fault::Freeze).await;
+    inject_fault(&root, "b", InjectableFault::Freeze).await;
     until(|| journal.count("start b") == 2).await;
     echo(&addrs[1], 1).await.unwrap();
     assert_eq!(journal.count("start a") + journal.count("start c"), 2);
@@ -97,7 +97,7 @@ async fn an_exhausted_restart_budget_fails_a_child_that_is_then_retried_slowly()
     for incarnation in 1..=4 {
         until_state(&root, "fragile", ActorState::Running).await;
         assert_eq!(info(&root, "fragile").await.incarnation, incarnation);
-        inject_fault(&root, "fragile", Fault::Error).await;
+        inject_fault(&root, "fragile", InjectableFault::Error).await;
         until(|| {
             journal.starts.load(std::sync::atomic::Ordering::SeqCst) > incarnation
                 || incarnation == 4
@@ -122,10 +122,10 @@ async fn the_root_shuts_down_when_a_critical_child_exhausts_its_budget() {
     let (spec, _addr) = child(&settings, critical, 64, Fragile::new("fragile", &journal));
     let (last, _last) = child(&settings, permanent(), 64, Fragile::new("last", &journal));
     let root = root(&settings, vec![first, spec, last]).await;
-    inject_fault(&root, "fragile", Fault::Panic).await;
+    inject_fault(&root, "fragile", InjectableFault::Panic).await;
     until(|| journal.count("start fragile") == 2).await;
     until_state(&root, "fragile", ActorState::Running).await;
-    inject_fault(&root, "fragile", Fault::Panic).await;
+    inject_fault(&root, "fragile", InjectableFault::Panic).await;
     let exit = root.wait_for_exit().await;
     assert_eq!(exit.outcome, GroupExitReason::ChildBudget { child: 1 });
     assert!(exit.reason.contains("actor fragile ended: injected: panic"), "{}", exit.reason);
@@ -184,7 +184,12 @@ async fn spawned_work_ends_with_its_incarnation_and_is_not_blamed_for_that() {
     let call = tokio::spawn(async move {
         addr.call(Deadline::after(60 * SECOND), |reply| FragileMsg::Hang { reply }).await
     });
-    for (hangs, fault) in (1..).zip([Fault::Panic, Fault::Error, Fault::Freeze, Fault::Stop]) {
+    for (hangs, fault) in (1..).zip([
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Freeze,
+        InjectableFault::Stop,
+    ]) {
         until(|| journal.count("hang") == hangs).await;
         inject_fault(&root, "fragile", fault).await;
     }
@@ -273,7 +278,13 @@ async fn a_group_is_a_child_like_any_other() {
         nested_supervisor_spec("below", permanent(), 5 * SECOND, settings.clone(), vec![a, b]);
     let root = root(&settings, vec![below, c]).await;
     assert_eq!(journal.read(), ["start a", "start b", "start c"], "a group is up before the next");
-    for fault in [Fault::Panic, Fault::Kill, Fault::Error, Fault::Stop, Fault::Freeze] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Kill,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Freeze,
+    ] {
         let before = info(&root, "b").await.incarnation;
         inject_fault(&root, "below", fault).await;
         until(|| journal.count("start b") as u64 > before).await;
@@ -283,7 +294,7 @@ async fn a_group_is_a_child_like_any_other() {
         }
     }
     let before = info(&root, "a").await.incarnation;
-    inject_fault(&root, "a", Fault::Kill).await;
+    inject_fault(&root, "a", InjectableFault::Kill).await;
     until(|| journal.count("start a") as u64 > before).await;
     assert_eq!(info(&root, "c").await.restarts, 0);
     assert_eq!(root.shutdown(10 * SECOND).await.outcome, GroupExitReason::Shutdown);
@@ -303,7 +314,7 @@ async fn a_group_that_exhausts_its_budget_escalates() {
     for incarnation in 1..=2 {
         until_state(&root, "a", ActorState::Running).await;
         assert_eq!(info(&root, "a").await.incarnation, incarnation);
-        inject_fault(&root, "a", Fault::Error).await;
+        inject_fault(&root, "a", InjectableFault::Error).await;
         until(|| journal.count("start a") as u64 > incarnation).await;
     }
     until_state(&root, "below", ActorState::Running).await;
@@ -315,7 +326,7 @@ async fn a_group_that_exhausts_its_budget_escalates() {
 async fn two_trees_in_one_process_are_independent() {
     let (one, one_addr, _) = single_child_tree().await;
     let (two, two_addr, _) = single_child_tree().await;
-    inject_fault(&one, "fragile", Fault::Kill).await;
+    inject_fault(&one, "fragile", InjectableFault::Kill).await;
     until_state(&one, "fragile", ActorState::Running).await;
     until(|| one_addr.mailbox_len() == 0).await;
     assert_eq!(echo(&two_addr, 1).await.unwrap().1, 1);
@@ -346,7 +357,12 @@ async fn a_spinning_handler_is_reported_and_abandoned() {
 
 #[tokio::test(start_paused = true)]
 async fn calls_fail_immediately_when_the_root_supervisor_dies() {
-    for fault in [Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill] {
+    for fault in [
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ] {
         let settings = settings();
         let journal = Journal::default();
         let (a, a_addr) = child(&settings, permanent(), 64, Fragile::new("a", &journal));
@@ -377,7 +393,7 @@ async fn the_root_supervisor_cannot_be_frozen() {
     let (root, addr, _) = single_child_tree().await;
     let refused = root
         .addr()
-        .inject_fault(Deadline::after(SECOND), "supervisor".to_owned(), Fault::Freeze)
+        .inject_fault(Deadline::after(SECOND), "supervisor".to_owned(), InjectableFault::Freeze)
         .await
         .unwrap();
     assert_eq!(refused, Err(InjectFaultError::CannotFreezeRoot));
@@ -397,7 +413,7 @@ async fn a_replaced_actor_is_not_reported_stuck_for_its_spawned_work() {
     });
     until(|| addr.mailbox_len() == 1).await;
     echo(&addr, 1).await.unwrap();
-    inject_fault(&root, "fragile", Fault::Freeze).await;
+    inject_fault(&root, "fragile", InjectableFault::Freeze).await;
     until(|| journal.count("start fragile") == 2).await;
     let is_stuck =
         || settings.metrics.encode().unwrap().contains("bizra_actor_stuck{actor=\"fragile\"} 1");
@@ -416,7 +432,7 @@ async fn every_state_change_is_published_with_its_details() {
     let _slow = settings.events.subscribe(Topic::Actors);
     let (spec, _addr) = child(&settings, permanent(), 64, Fragile::new("fragile", &journal));
     let root = root(&settings, vec![spec]).await;
-    inject_fault(&root, "fragile", Fault::Error).await;
+    inject_fault(&root, "fragile", InjectableFault::Error).await;
     until(|| journal.count("start fragile") == 2).await;
     until_state(&root, "fragile", ActorState::Running).await;
     root.shutdown(10 * SECOND).await;

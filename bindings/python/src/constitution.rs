@@ -5,7 +5,7 @@ use bizra_omega::gates::score::Score;
 use pyo3::prelude::*;
 use serde_json::json;
 
-use crate::error::{Error, Result, to_python, without_gil};
+use crate::error::{Error, Result, catch_panic_without_gil, json_to_python};
 use crate::id::hash_of;
 
 /// Policy document with thresholds, rules and gate enforcement modes, identified by its digest.
@@ -26,7 +26,7 @@ impl Constitution {
     #[new]
     #[pyo3(signature = (text=None))]
     fn new(py: Python<'_>, text: Option<String>) -> Result<Self> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let inner = match &text {
                 None => domain::Constitution::default(),
                 Some(text) => domain::Constitution::parse("the given text", text)
@@ -51,7 +51,7 @@ impl Constitution {
     /// Maximum harm score that passes, 0 to 1.
     #[getter]
     fn harm_ceiling(&self) -> f64 {
-        self.inner.harm_ceiling().value()
+        self.inner.harm_score_max().value()
     }
 
     /// TOML source of the document.
@@ -76,7 +76,7 @@ impl Constitution {
     /// penalty.
     #[getter]
     fn rules<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        to_python(py, &json!(self.inner.rules()))
+        json_to_python(py, &json!(self.inner.rules()))
     }
 
     /// Whether a score reaches the Ihsan (quality) threshold; False for an invalid score (NaN, or outside 0 to 1).
@@ -108,7 +108,7 @@ impl Constitution {
             has_signature,
             has_provenance,
         };
-        let outcome = without_gil(py, || Ok(self.inner.check_rules(&facts)))?;
+        let outcome = catch_panic_without_gil(py, || Ok(self.inner.check_rules(&facts)))?;
         let check = |check: &domain::RuleCheck| {
             json!({
                 "rule": check.rule,
@@ -125,7 +125,7 @@ impl Constitution {
             "verdict": outcome.verdict.as_str(),
             "checks": checks,
         });
-        to_python(py, &answer)
+        json_to_python(py, &answer)
     }
 
     fn __repr__(&self) -> String {

@@ -3,7 +3,7 @@
 use bizra_omega::proof::digest::domain_separated_digest as digest;
 use pyo3::prelude::*;
 
-use crate::error::{Result, run_catching_panic, without_gil};
+use crate::error::{Result, catch_panic_without_gil, run_catching_panic};
 use crate::input::BytesArg;
 
 /// Largest input that is hashed with the GIL held, because releasing it would take longer.
@@ -18,6 +18,6 @@ pub(crate) fn domain_separated_digest(py: Python<'_>, message: BytesArg) -> Resu
     if message.len() <= INLINE_BYTES_MAX {
         run_catching_panic(|| Ok(digest(&message).to_hex()))
     } else {
-        without_gil(py, || Ok(digest(&message).to_hex()))
+        catch_panic_without_gil(py, || Ok(digest(&message).to_hex()))
     }
 }

@@ -3,8 +3,8 @@
 use bizra_omega::gates::constitution;
 use bizra_omega::proof::bytes;
 use bizra_omega::proof::envelope::{
-    EnvelopeDraft, EnvelopeId, ParentRef, SealError, SealedEnvelope, TTL_S_MAX, VerifyOptions,
-    verify,
+    EnvelopeDraft, EnvelopeId, ParentEnvelopeRef, SealError, SealedEnvelope, TTL_S_MAX,
+    VerifyOptions, verify,
 };
 use bizra_omega::proof::identity::SignaturePurpose;
 use bizra_omega::proof::json::{parse, to_canonical_bytes};
@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use crate::clock::now_ms;
 use crate::constitution::Constitution;
-use crate::error::{Error, Result, to_python, without_gil};
+use crate::error::{Error, Result, catch_panic_without_gil, json_to_python};
 use crate::id::{NodeId, NodeIdArg, hash_of};
 use crate::identity::NodeIdentity;
-use crate::input::{BytesArg, json_text, random_bytes, string_or_empty};
+use crate::input::{BytesArg, py_object_to_json_bytes, random_bytes, string_or_empty};
 use crate::verification::EnvelopeVerification;
 
 /// Signed envelope (format "2.0"): a payload, its hash, and a header that anybody can verify.
@@ -59,13 +59,13 @@ impl PCIEnvelope {
         audience: Option<NodeIdArg>,
         constitution: Option<&Constitution>,
     ) -> PyResult<Self> {
-        let payload = json_text(payload)?;
+        let payload = py_object_to_json_bytes(payload)?;
         let provenance = provenance.map(extract_parents).transpose()?.unwrap_or_default();
         let constitution = constitution.map(|constitution| constitution.inner.digest());
         let ttl_s = u32::try_from(ttl).map_err(|_| {
             Error::invalid(format!("ttl must be 1 to {TTL_S_MAX} seconds, got {ttl}"))
         })?;
-        Ok(without_gil(py, || {
+        Ok(catch_panic_without_gil(py, || {
             let payload = parse(&payload).map_err(|error| {
                 Error::invalid(format!("Invalid JSON: {error}")).with_code("INVALID_JSON")
             })?;
@@ -89,8 +89,8 @@ impl PCIEnvelope {
     /// Raises InvalidInput, with the reject code as its code, if the envelope is malformed.
     #[staticmethod]
     fn from_json(py: Python<'_>, data: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let data = json_text(data)?;
-        Ok(without_gil(py, || parse_envelope(&data))?)
+        let data = py_object_to_json_bytes(data)?;
+        Ok(catch_panic_without_gil(py, || parse_envelope(&data))?)
     }
 
     /// Verifies the format, sender and key, TTL, timestamp, content hash, signature and, if given, the audience.
@@ -201,14 +201,14 @@ impl PCIEnvelope {
     /// Receipt of the gates that checked the payload, as a dictionary, or None.
     #[getter]
     fn gates<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        to_python(py, self.fields.get("gates").unwrap_or(&Value::Null))
+        json_to_python(py, self.fields.get("gates").unwrap_or(&Value::Null))
     }
 
     /// The payload in canonical JSON; None if it was stripped from the envelope, leaving only its hash.
     #[getter]
     fn payload(&self, py: Python<'_>) -> Result<Option<String>> {
         let Some(payload) = self.fields.get("payload") else { return Ok(None) };
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let bytes =
                 to_canonical_bytes(payload).map_err(|error| Error::invalid(error.to_string()))?;
             String::from_utf8(bytes).map(Some).map_err(|error| Error::internal(error.to_string()))
@@ -241,7 +241,7 @@ impl PCIEnvelope {
 
     #[staticmethod]
     fn _from_pickle(py: Python<'_>, json: &str) -> Result<Self> {
-        without_gil(py, || parse_envelope(json.as_bytes()))
+        catch_panic_without_gil(py, || parse_envelope(json.as_bytes()))
     }
 }
 
@@ -254,7 +254,7 @@ fn parse_envelope(data: &[u8]) -> Result<PCIEnvelope> {
 fn sign_envelope(identity: &NodeIdentity, draft: EnvelopeDraft) -> Result<PCIEnvelope> {
     let refused = |error: SealError| Error::invalid(error.to_string());
     let unsigned = draft.into_unsigned_envelope(identity.verifying_key()).map_err(refused)?;
-    let signed = identity.sign_for(SignaturePurpose::Envelope, unsigned.signing_bytes());
+    let signed = identity.sign_with_purpose(SignaturePurpose::Envelope, unsigned.signing_bytes());
     let sealed = unsigned.attach_signature(&signed).map_err(refused)?;
     Ok(PCIEnvelope::from_sealed(&sealed))
 }
@@ -277,15 +277,17 @@ fn verify_envelope_bytes(
     let readers = audience.map(|node| vec![node.0]);
     let options =
         VerifyOptions { audiences: readers, requires_fresh: fresh, ..VerifyOptions::default() };
-    without_gil(py, || Ok(EnvelopeVerification::new(verify::verify(data, now_ms, &options))))
+    catch_panic_without_gil(py, || {
+        Ok(EnvelopeVerification::new(verify::verify(data, now_ms, &options)))
+    })
 }
 
 /// Converts the `provenance` argument: an iterable of envelopes or (id, content hash) pairs.
-fn extract_parents(given: &Bound<'_, PyAny>) -> PyResult<Vec<ParentRef>> {
+fn extract_parents(given: &Bound<'_, PyAny>) -> PyResult<Vec<ParentEnvelopeRef>> {
     given.try_iter()?.map(|item| extract_parent(&item?)).collect()
 }
 
-fn extract_parent(item: &Bound<'_, PyAny>) -> PyResult<ParentRef> {
+fn extract_parent(item: &Bound<'_, PyAny>) -> PyResult<ParentEnvelopeRef> {
     let (id, content_hash) = match item.cast::<PCIEnvelope>() {
         Ok(envelope) => (envelope.get().id(), envelope.get().content_hash()),
         Err(_) => match item.extract::<(String, String)>() {
@@ -301,5 +303,5 @@ fn extract_parent(item: &Bound<'_, PyAny>) -> PyResult<ParentRef> {
         .map_err(|error| Error::invalid(format!("invalid parent content hash: {error}")))?;
     let id = EnvelopeId::from_text(&id)
         .ok_or_else(|| Error::invalid("a parent id must be pci_ and 32 hex digits"))?;
-    Ok(ParentRef { id, content_hash: hash })
+    Ok(ParentEnvelopeRef { id, content_hash: hash })
 }

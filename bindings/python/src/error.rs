@@ -94,7 +94,7 @@ impl Error {
 
     fn into_py_err(self, py: Python<'_>) -> PyResult<PyErr> {
         let class = py.import("bizra._errors")?.getattr(self.family.name())?;
-        let details = self.details.map(|details| to_python(py, &details)).transpose()?;
+        let details = self.details.map(|details| json_to_python(py, &details)).transpose()?;
         Ok(PyErr::from_value(class.call1((self.message, self.code, details))?))
     }
 }
@@ -110,7 +110,7 @@ impl From<Error> for PyErr {
 }
 
 /// Converts a JSON value to Python objects.
-pub(crate) fn to_python<'py>(py: Python<'py>, value: &Value) -> PyResult<Bound<'py, PyAny>> {
+pub(crate) fn json_to_python<'py>(py: Python<'py>, value: &Value) -> PyResult<Bound<'py, PyAny>> {
     py.import("json")?.call_method1("loads", (value.to_string(),))
 }
 
@@ -121,7 +121,7 @@ pub(crate) fn run_catching_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<
 }
 
 /// Like [`run_catching_panic`], but releases the GIL so that other Python threads can run.
-pub(crate) fn without_gil<T: Send>(
+pub(crate) fn catch_panic_without_gil<T: Send>(
     py: Python<'_>,
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {

@@ -8,7 +8,7 @@ use bizra_omega::gates::profile::GateProfile;
 use pyo3::prelude::*;
 
 use crate::constitution::Constitution;
-use crate::error::{Error, Result, run_catching_panic, to_python, without_gil};
+use crate::error::{Error, Result, catch_panic_without_gil, json_to_python, run_catching_panic};
 use crate::input::{BytesArg, parse_score};
 use crate::verdict::GateResult;
 
@@ -50,7 +50,7 @@ impl GateChain {
             let around = GateContext::default();
             Ok(run(&self.constitution, profile, input, &around))
         };
-        if is_quick { run_catching_panic(work) } else { without_gil(py, work) }
+        if is_quick { run_catching_panic(work) } else { catch_panic_without_gil(py, work) }
     }
 }
 
@@ -60,7 +60,7 @@ impl GateChain {
     #[pyo3(signature = (constitution=None))]
     fn new(py: Python<'_>, constitution: Option<&Constitution>) -> Result<Self> {
         let given = constitution.map(|constitution| constitution.inner.clone());
-        without_gil(py, || Ok(Self { constitution: given.unwrap_or_default() }))
+        catch_panic_without_gil(py, || Ok(Self { constitution: given.unwrap_or_default() }))
     }
 
     /// Checks content and returns the result of each gate, in order, up to the first rejection.
@@ -84,7 +84,7 @@ impl GateChain {
         profile: &str,
         sources: Option<Vec<String>>,
     ) -> Result<Vec<GateResult>> {
-        let terms = parse_options(content_type, profile, sources)?;
+        let terms = parse_gate_check_options(content_type, profile, sources)?;
         let receipt = self.run_gates(py, &content, snr_score, ihsan_score, terms)?;
         Ok(gate_results(&receipt))
     }
@@ -102,7 +102,7 @@ impl GateChain {
         profile: &str,
         sources: Option<Vec<String>>,
     ) -> Result<GateReceipt> {
-        let terms = parse_options(content_type, profile, sources)?;
+        let terms = parse_gate_check_options(content_type, profile, sources)?;
         self.run_gates(py, &content, snr_score, ihsan_score, terms).map(GateReceipt)
     }
 
@@ -130,7 +130,7 @@ impl GateChain {
     }
 }
 
-fn parse_options(
+fn parse_gate_check_options(
     content_type: &str,
     profile: &str,
     sources: Option<Vec<String>>,
@@ -178,7 +178,7 @@ impl GateReceipt {
     /// Reject code of the strict gate that failed; None if none did.
     #[getter]
     fn code(&self) -> Option<&'static str> {
-        self.0.code().map(|code| code.as_str())
+        self.0.rejection_code().map(|code| code.as_str())
     }
 
     /// Human-readable rejection reason; None if the content passed.
@@ -214,13 +214,13 @@ impl GateReceipt {
     /// Digest of the content, 64 hex digits.
     #[getter]
     fn input_hash(&self, py: Python<'_>) -> Result<String> {
-        without_gil(py, || Ok(self.0.input_hash().to_hex()))
+        catch_panic_without_gil(py, || Ok(self.0.input_hash().to_hex()))
     }
 
     /// Returns the receipt as a dictionary, as embedded in an envelope. Excludes the content.
     fn to_dict<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let receipt = without_gil(py, || Ok(self.0.to_json()))?;
-        to_python(py, &receipt)
+        let receipt = catch_panic_without_gil(py, || Ok(self.0.to_json()))?;
+        json_to_python(py, &receipt)
     }
 
     fn __bool__(&self) -> bool {

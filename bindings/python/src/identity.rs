@@ -14,7 +14,7 @@ use pyo3::types::PyBytes;
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
-use crate::error::{Error, ExceptionClass, Result, without_gil};
+use crate::error::{Error, ExceptionClass, Result, catch_panic_without_gil};
 use crate::id::{NodeId, hash_of};
 use crate::input::BytesArg;
 
@@ -44,7 +44,7 @@ impl NodeIdentity {
 
     /// Signs `message` for the purpose `key_use`, such as a message or an envelope. Release the GIL before calling
     /// this.
-    pub(crate) fn sign_for(
+    pub(crate) fn sign_with_purpose(
         &self,
         key_use: SignaturePurpose,
         message: &[u8],
@@ -71,7 +71,7 @@ impl NodeIdentity {
 impl NodeIdentity {
     #[new]
     fn new(py: Python<'_>) -> Result<Self> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let mut secret = Zeroizing::new([0; 32]);
             getrandom::fill(&mut *secret).map_err(|error| {
                 Error::unavailable(format!("failed to get random bytes: {error}"))
@@ -87,7 +87,7 @@ impl NodeIdentity {
         let secret = <[u8; 32]>::try_from(&*secret)
             .map(Zeroizing::new)
             .map_err(|_| Error::invalid(format!("Secret must be 32 bytes, got {found}")))?;
-        without_gil(py, || Ok(Self::from_bytes(secret)))
+        catch_panic_without_gil(py, || Ok(Self::from_bytes(secret)))
     }
 
     /// Loads an identity from a file written by save() or by a node's keystore.
@@ -96,7 +96,7 @@ impl NodeIdentity {
     /// InvalidInput if it is encrypted: only its node can use it.
     #[staticmethod]
     fn load(py: Python<'_>, path: PathBuf) -> PyResult<Self> {
-        Ok(without_gil(py, || {
+        Ok(catch_panic_without_gil(py, || {
             let text = private_file::read(&path, FILE_BYTES_MAX);
             let text = text.map_err(|error| key_file_error(&error))?;
             parse_key_file(&path, &text)
@@ -106,7 +106,7 @@ impl NodeIdentity {
     /// Writes the secret key to a new file with mode 0600. Never overwrites an existing file.
     #[pyo3(signature = (path))]
     fn save(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
-        Ok(without_gil(py, || {
+        Ok(catch_panic_without_gil(py, || {
             let saved = private_file::write_new(&path, &self.to_key_file());
             saved.map_err(|error| key_file_error(&error))
         })?)
@@ -129,8 +129,8 @@ impl NodeIdentity {
     /// The signed bytes are the 64 hex digits of the message's domain_separated_digest, so a message signature is never
     /// valid as an envelope signature. Signing is deterministic.
     fn sign(&self, py: Python<'_>, message: BytesArg) -> Result<String> {
-        without_gil(py, || {
-            Ok(self.sign_for(SignaturePurpose::Message, &message).signature.to_hex())
+        catch_panic_without_gil(py, || {
+            Ok(self.sign_with_purpose(SignaturePurpose::Message, &message).signature.to_hex())
         })
     }
 
@@ -143,7 +143,9 @@ impl NodeIdentity {
         signature: &str,
         public_key: &str,
     ) -> Result<bool> {
-        without_gil(py, || Ok(verify_hex_signature(&message, signature, public_key).is_ok()))
+        catch_panic_without_gil(py, || {
+            Ok(verify_hex_signature(&message, signature, public_key).is_ok())
+        })
     }
 
     /// Returns the 32-byte secret key. Python does not zeroize it; the caller must protect it.
@@ -184,7 +186,7 @@ fn verify_hex_signature(
     public_key: &str,
 ) -> Result<(), VerifyError> {
     let signature = Signature::from_hex(signature)?;
-    PublicKey::from_hex(public_key)?.verify_message(message, &signature)
+    PublicKey::from_hex(public_key)?.verify_prehashed_or_raw_message(message, &signature)
 }
 
 /// Fields of an identity file, borrowed from a buffer that is zeroized on drop.

@@ -7,7 +7,7 @@ use bizra_omega::domain::inference::route::{PromptComplexity, choose_tier};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
-use crate::error::{Error, Result, without_gil};
+use crate::error::{Error, Result, catch_panic_without_gil};
 
 /// Complexity of a prompt, estimated heuristically: simple, medium, complex or expert, in ascending order.
 ///
@@ -35,7 +35,7 @@ impl TaskComplexity {
     #[staticmethod]
     #[pyo3(signature = (prompt, max_tokens=512))]
     fn estimate(py: Python<'_>, prompt: &str, max_tokens: usize) -> Result<Self> {
-        without_gil(py, || Ok(Self(PromptComplexity::estimate(prompt, max_tokens))))
+        catch_panic_without_gil(py, || Ok(Self(PromptComplexity::estimate(prompt, max_tokens))))
     }
 
     /// Level name, as in the HTTP API: simple, medium, complex or expert.
@@ -136,7 +136,7 @@ impl ModelSelector {
     ) -> Result<(ModelTier, String)> {
         let available: Vec<Tier> =
             available.unwrap_or_default().iter().map(|tier| tier.get().0).collect();
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let choice = choose_tier(prompt, max_tokens, latency_sensitive, &available);
             Ok((ModelTier(choice.tier), choice.reasoning))
         })

@@ -64,7 +64,7 @@ pub(crate) fn parse_score(name: &str, given: Option<f64>) -> Result<Option<Score
 ///
 /// # Errors
 /// The exception from `json.dumps` if the value is not serializable.
-pub(crate) fn json_text(object: &Bound<'_, PyAny>) -> PyResult<BytesArg> {
+pub(crate) fn py_object_to_json_bytes(object: &Bound<'_, PyAny>) -> PyResult<BytesArg> {
     if object.is_instance_of::<PyString>() || object.is_instance_of::<PyBytes>() {
         return object.extract();
     }

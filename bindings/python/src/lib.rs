@@ -57,5 +57,5 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<pattern::PatternSearchResult>()?;
     module.add_class::<verdict::GateResult>()?;
     module.add_class::<verification::EnvelopeVerification>()?;
-    node::register(module)
+    node::register_node_bindings(module)
 }

@@ -6,7 +6,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use bizra_omega::config::{Config, ConfigFlags, ValueSource};
+use bizra_omega::config::{CliConfigOverrides, Config, ValueSource};
 use bizra_omega::engine_program;
 use pyo3::prelude::*;
 use serde_json::Value;
@@ -45,7 +45,7 @@ mod process;
 mod running;
 
 /// Adds the node classes and functions to the Python module.
-pub(crate) fn register(module: &Bound<'_, PyModule>) -> PyResult<()> {
+pub(crate) fn register_node_bindings(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<Call>()?;
     module.add_class::<PyNodeHandle>()?;
     module.add_class::<PyIdentityHandle>()?;
@@ -95,7 +95,7 @@ impl PyNodeHandle {
 
     #[getter]
     fn inference(&self) -> PyInferenceHandle {
-        PyInferenceHandle(self.0.clone(), inference::host_process_client_addr())
+        PyInferenceHandle(self.0.clone(), inference::host_process_client_identity())
     }
 
     #[getter]
@@ -154,7 +154,7 @@ impl PyNodeHandle {
 
     /// Stops the node. The call completes when the node has stopped.
     fn stop(&self) -> PyResult<Call> {
-        Ok(self.0.begin_stop()?)
+        Ok(self.0.stop_with_completion_call()?)
     }
 }
 
@@ -171,7 +171,7 @@ fn start_node(
     wake: Py<PyAny>,
 ) -> PyResult<Call> {
     let start = process::begin_node_start()?;
-    engine_program::set_engine_command(engine_command(py)?);
+    engine_program::set_engine_command(built_in_engine_command(py)?);
     let sandbox = installed_sandbox_path(py)?;
     let (loops, loops_thread) =
         EventLoopNotifier::start(wake).map_err(|error| thread_spawn_error(&error))?;
@@ -197,7 +197,7 @@ fn start_node(
 
 /// Returns the command that starts the built-in engine: this interpreter, loading only this module. Empty if there is
 /// no interpreter executable, as in an application that embeds Python.
-fn engine_command(py: Python<'_>) -> PyResult<Vec<OsString>> {
+fn built_in_engine_command(py: Python<'_>) -> PyResult<Vec<OsString>> {
     const SCRIPT: &str = "import importlib.util as u, sys; \
         s = u.spec_from_file_location('_native', sys.argv[1]); m = u.module_from_spec(s); \
         s.loader.exec_module(m); sys.exit(m.run_engine(sys.argv[1:]))";
@@ -217,7 +217,7 @@ fn installed_sandbox_path(py: Python<'_>) -> PyResult<Option<PathBuf>> {
 /// Runs an engine process with the arguments passed by a node, and returns its exit code.
 #[pyfunction]
 fn run_engine(arguments: Vec<OsString>) -> u8 {
-    engine_program::run_if_requested(arguments).unwrap_or(2)
+    engine_program::run_as_engine_if_requested(arguments).unwrap_or(2)
 }
 
 fn thread_spawn_error(error: &std::io::Error) -> Error {
@@ -232,7 +232,7 @@ fn load_config(
 ) -> Result<(Config, NodeDataDir)> {
     // An embedded node reads no environment variable except `HOME`.
     let home = std::env::var("HOME").ok().filter(|home| !home.is_empty());
-    let mut flags = ConfigFlags { data_dir, ..ConfigFlags::default() };
+    let mut flags = CliConfigOverrides { data_dir, ..CliConfigOverrides::default() };
     let is_ordered = flags.data_dir.is_some();
     if let Some(path) = path {
         let home = home.map(|home| ("HOME".to_owned(), home));

@@ -11,14 +11,14 @@ use bizra_omega::domain::pattern::view::{
     NearDuplicate, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
 use bizra_omega::domain::pattern::{
-    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSource,
+    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
     PatternTags,
 };
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 
 use crate::clock::now_ms;
-use crate::error::{Error, ExceptionClass, Result, without_gil};
+use crate::error::{Error, ExceptionClass, Result, catch_panic_without_gil};
 
 /// In-memory pattern store: texts with caller-supplied embeddings, searched by cosine similarity.
 ///
@@ -26,7 +26,7 @@ use crate::error::{Error, ExceptionClass, Result, without_gil};
 /// dimensions are never compared. Node has a persistent store that computes embeddings itself.
 #[pyclass(module = "bizra", frozen)]
 pub(crate) struct PatternMemory {
-    source: PatternSource,
+    source: PatternSubmitterName,
     inner: Mutex<PatternMemoryState>,
 }
 
@@ -45,7 +45,7 @@ impl PatternMemory {
 
 impl PatternMemoryState {
     /// Marks pending changes as persisted at once, since there is no storage to write to.
-    fn commit_pending_changes(&mut self) {
+    fn mark_pending_writes_persisted(&mut self) {
         let (_, revision) = self.ledger.take_pending_writes();
         self.ledger.commit(revision);
     }
@@ -56,7 +56,7 @@ impl PatternMemory {
     /// ``node_id`` names the source of the patterns: 1 to 128 letters, digits and ``. _ : -``.
     #[new]
     fn new(node_id: &str) -> Result<Self> {
-        let source = PatternSource::new(node_id).map_err(|error| pattern_error(&error))?;
+        let source = PatternSubmitterName::new(node_id).map_err(|error| pattern_error(&error))?;
         let ledger = PatternTable::new(PatternLimits::default());
         Ok(Self {
             source,
@@ -77,15 +77,15 @@ impl PatternMemory {
         embedding: Vec<f64>,
         tags: Option<Vec<String>>,
     ) -> Result<String> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let tags = PatternTags::new(tags.unwrap_or_default())
                 .map_err(|error| pattern_error(&error))?;
             let position = embedding_from_vector(&embedding)?;
             let lesson = PatternDraft::new(&content, tags, self.source.clone(), Some(position));
             let lesson = lesson.map_err(|error| pattern_error(&error))?;
             let mut inner = self.lock();
-            let learned = inner.ledger.learn(&lesson, now_ms());
-            inner.commit_pending_changes();
+            let learned = inner.ledger.insert_or_merge(&lesson, now_ms());
+            inner.mark_pending_writes_persisted();
             let learned = learned.map_err(|error| pattern_error(&error))?;
             for gone in learned.evicted {
                 inner.contents.remove(&gone);
@@ -109,7 +109,7 @@ impl PatternMemory {
         min_similarity: Option<f64>,
         tags: Option<Vec<String>>,
     ) -> Result<Vec<PatternSearchResult>> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let tags = PatternTags::new(tags.unwrap_or_default())
                 .map_err(|error| pattern_error(&error))?;
             let position = embedding_from_vector(&embedding)?;
@@ -133,7 +133,7 @@ impl PatternMemory {
             };
             let found = hits.iter().map(told).collect();
             inner.ledger.record_uses(hits.iter().map(|(hit, _)| (hit.pattern.id, 1, now)));
-            inner.commit_pending_changes();
+            inner.mark_pending_writes_persisted();
             Ok(found)
         })
     }
@@ -142,12 +142,12 @@ impl PatternMemory {
     /// Raises NotFound for an unknown id.
     #[pyo3(signature = (id, positive=true))]
     fn feedback(&self, py: Python<'_>, id: &str, positive: bool) -> Result<f64> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let id = parse_pattern_id(id)?;
             let now = now_ms();
             let mut inner = self.lock();
             let given = inner.ledger.apply_feedback(id, &PatternFeedback::unsigned(positive), now);
-            inner.commit_pending_changes();
+            inner.mark_pending_writes_persisted();
             let (pattern, _) = given.map_err(|error| pattern_error(&error))?;
             Ok(pattern.confidence_at(now).value())
         })
@@ -155,11 +155,11 @@ impl PatternMemory {
 
     /// Deletes a pattern. Raises NotFound for an unknown id.
     fn forget(&self, py: Python<'_>, id: &str) -> Result<()> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let id = parse_pattern_id(id)?;
             let mut inner = self.lock();
             let gone = inner.ledger.forget(id);
-            inner.commit_pending_changes();
+            inner.mark_pending_writes_persisted();
             gone.map_err(|error| pattern_error(&error))?;
             inner.contents.remove(&id);
             Ok(())
@@ -168,7 +168,7 @@ impl PatternMemory {
 
     /// Returns the number of patterns.
     fn pattern_count(&self, py: Python<'_>) -> Result<usize> {
-        without_gil(py, || Ok(self.lock().contents.len()))
+        catch_panic_without_gil(py, || Ok(self.lock().contents.len()))
     }
 
     fn __len__(&self, py: Python<'_>) -> Result<usize> {

@@ -11,7 +11,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
 use crate::clock::now_ms;
-use crate::error::{Error, Result, without_gil};
+use crate::error::{Error, Result, catch_panic_without_gil};
 
 /// In-memory tracker that learns a user's response preferences from observations.
 ///
@@ -49,7 +49,7 @@ impl PreferenceTracker {
         key: Option<&str>,
         value: &str,
     ) -> Result<()> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let choice =
                 ValidatedPreference::parse(parse_preference_type_and_key(pref_type, key)?, value)
                     .map_err(|it| invalid_preference_error(&it))?;
@@ -70,7 +70,7 @@ impl PreferenceTracker {
         pref_type: &str,
         key: Option<&str>,
     ) -> Result<Option<String>> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let slot = parse_preference_type_and_key(pref_type, key)?;
             let active = self.lock().active_entries();
             let found = active.into_iter().find(|entry| *entry.choice.setting() == slot);
@@ -81,13 +81,13 @@ impl PreferenceTracker {
     /// Returns the active preferences as instructions for the system prompt, in this package's own wording; None if
     /// none is active. At most 16 preferences and 1 KiB.
     fn system_text(&self, py: Python<'_>) -> Result<Option<String>> {
-        without_gil(py, || Ok(render::render(&self.lock()).text))
+        catch_panic_without_gil(py, || Ok(render::render_preferences_prompt(&self.lock()).text))
     }
 
     /// Returns the prompt followed by an empty line and system_text(), or the prompt alone if no preference is active.
     fn apply_to_prompt(&self, py: Python<'_>, prompt: String) -> Result<String> {
-        without_gil(py, || {
-            let text = render::render(&self.lock()).text;
+        catch_panic_without_gil(py, || {
+            let text = render::render_preferences_prompt(&self.lock()).text;
             Ok(match text {
                 Some(text) => {
                     append_preferences(Some(prompt.clone()), Some(&text)).unwrap_or(prompt)
@@ -100,7 +100,7 @@ impl PreferenceTracker {
     /// Returns all observed values, as dictionaries with type, key, value, confidence (0 to 1), observations and
     /// active.
     fn preferences<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
-        let entries = without_gil(py, || Ok(self.lock().entries()))?;
+        let entries = catch_panic_without_gil(py, || Ok(self.lock().entries()))?;
         let list = PyList::empty(py);
         for PreferenceWithConfidence { choice, confidence, observations, is_active, .. } in entries
         {
@@ -119,7 +119,7 @@ impl PreferenceTracker {
     /// Deletes the values of one key, of one type, or all values. Returns the number deleted.
     #[pyo3(signature = (pref_type=None, key=None))]
     fn forget(&self, py: Python<'_>, pref_type: Option<&str>, key: Option<&str>) -> Result<usize> {
-        without_gil(py, || {
+        catch_panic_without_gil(py, || {
             let selection = match (pref_type, key) {
                 (None, None) => ForgetScope::All,
                 (None, Some(_)) => {
@@ -133,7 +133,7 @@ impl PreferenceTracker {
     }
 
     fn __len__(&self, py: Python<'_>) -> Result<usize> {
-        without_gil(py, || Ok(self.lock().len()))
+        catch_panic_without_gil(py, || Ok(self.lock().len()))
     }
 
     /// Makes the object truthy in Python, even when it holds no preferences.
@@ -142,7 +142,9 @@ impl PreferenceTracker {
     }
 
     fn __repr__(&self, py: Python<'_>) -> Result<String> {
-        without_gil(py, || Ok(format!("PreferenceTracker(values={})", self.lock().len())))
+        catch_panic_without_gil(py, || {
+            Ok(format!("PreferenceTracker(values={})", self.lock().len()))
+        })
     }
 }
 

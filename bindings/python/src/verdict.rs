@@ -7,7 +7,7 @@ use bizra_omega::gates::score::Score;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
 
-use crate::error::to_python;
+use crate::error::json_to_python;
 
 /// Result of a single gate. Unpacks and compares as the triple (gate, passed, code).
 #[pyclass(module = "bizra", frozen, sequence)]
@@ -89,7 +89,7 @@ impl GateResult {
     #[getter]
     fn evidence<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let evidence = serde_json::json!(self.0.evidence);
-        to_python(py, &evidence)
+        json_to_python(py, &evidence)
     }
 
     fn __len__(&self) -> usize {

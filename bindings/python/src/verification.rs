@@ -3,7 +3,7 @@
 use bizra_omega::proof::envelope::VerifyReport;
 use pyo3::prelude::*;
 
-use crate::error::to_python;
+use crate::error::json_to_python;
 
 /// Result of verifying an envelope. Truthy if the envelope is valid.
 #[pyclass(module = "bizra", name = "Verification", frozen)]
@@ -46,7 +46,7 @@ impl EnvelopeVerification {
 
     /// Returns the report as a dictionary, in the format of the HTTP API.
     fn to_dict<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        to_python(py, &self.0.to_json())
+        json_to_python(py, &self.0.to_json())
     }
 
     fn __bool__(&self) -> bool {

@@ -10,14 +10,14 @@
 //! ```
 //! use bizra_agents::agent::{Agent, AgentEvent};
 //! use bizra_agents::permit::{AgentCapabilityGrant, AgentPermit};
-//! use bizra_agents::place::{NextAgentStep, AgentLimits, AgentRegistry};
+//! use bizra_agents::place::{NextAgentStep, AgentHostingLimits, AgentRegistry};
 //!
 //! # let permit = AgentPermit {
 //! #     agent: "0".repeat(32), name: "greeter".into(), code: String::new(), grant: AgentCapabilityGrant::default(),
 //! #     issued_ms: 0, issuer: String::new(), signature: String::new(),
 //! # };
 //! let visitors = AgentCapabilityGrant::default();
-//! let limits = AgentLimits { agents_max: 8, visitors_max: 0, visitors, ticket_ms: 5000 };
+//! let limits = AgentHostingLimits { agents_max: 8, visitors_max: 0, visitors, ticket_ms: 5000 };
 //! let (mut registry, now_ms) = (AgentRegistry::new(limits), 0);
 //!
 //! // `permit` names the agent "greeter". A node persists the changes before it applies them.

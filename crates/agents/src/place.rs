@@ -1,6 +1,6 @@
 //! Sans-I/O state machine that tracks all agents on one node.
 //!
-//! A transition only returns [`AgentJournalChanges`]. The node persists them in one transaction, applies them, and only then acts.
+//! A transition only returns [`AgentWritesAndReplies`]. The node persists them in one transaction, applies them, and only then acts.
 //! Transitions are therefore atomic across crashes, and [`AgentRegistry::due_action`] returns the step to resume with.
 //!
 //! A migration ("trip") is a two-phase commit that the destination decides:
@@ -63,7 +63,7 @@ const ATTEMPTS_MAX: u64 = 3;
 
 /// Limits on the agents that a node hosts, configured by its owner.
 #[derive(Clone, Debug)]
-pub struct AgentLimits {
+pub struct AgentHostingLimits {
     /// Maximum number of live agents launched on this node.
     pub agents_max: usize,
     /// Maximum number of visiting agents, launched on other nodes.
@@ -165,7 +165,7 @@ impl AgentRecord {
         correlation_id: Option<u64>,
         event: AgentEvent,
     ) -> Result<(), AgentError> {
-        check_text_size(event.text_bytes())?;
+        check_event_text_size(event.text_bytes())?;
         let Agent { inbox, permit: AgentPermit { name, .. }, .. } = &self.agent;
         if !self.is_active() {
             return Err(AgentError::Conflict(format!(
@@ -184,7 +184,7 @@ impl AgentRecord {
 }
 
 /// Whether the agent is within the limits that honest nodes enforce. An arriving agent is untrusted input.
-fn is_within_limits(agent: &Agent) -> bool {
+fn is_agent_state_within_limits(agent: &Agent) -> bool {
     let Agent { permit, pending, inbox, log, proofs, ending, .. } = agent;
     let fits = |event: &AgentEvent| match event {
         AgentEvent::Message(InboxMessage { sender: name, .. })
@@ -206,7 +206,7 @@ fn is_within_limits(agent: &Agent) -> bool {
         && ending.iter().all(|it| it.text.len() <= TEXT_BYTES_MAX)
 }
 
-fn check_text_size(bytes: usize) -> Result<(), AgentError> {
+fn check_event_text_size(bytes: usize) -> Result<(), AgentError> {
     let error = || {
         AgentError::Invalid(format!(
             "text too long: an agent accepts at most {TEXT_BYTES_MAX} bytes"
@@ -231,14 +231,14 @@ pub type AgentReply = Result<Option<String>, String>;
 /// Output of an agent state transition: rows to persist and replies to send.
 #[derive(Clone, Debug, Default)]
 #[must_use]
-pub struct AgentJournalChanges {
+pub struct AgentWritesAndReplies {
     /// Rows to write; `None` deletes the row.
     pub rows: BTreeMap<String, Option<PersistedAgentEntry>>,
     /// Replies for waiting senders, by correlation id.
     pub replies: Vec<(u64, AgentReply)>,
 }
 
-impl AgentJournalChanges {
+impl AgentWritesAndReplies {
     fn put_record(&mut self, record: AgentRecord) {
         self.rows
             .insert(record.id().to_owned(), Some(PersistedAgentEntry::Agent(Box::new(record))));
@@ -266,27 +266,27 @@ impl AgentJournalChanges {
 /// The node's next action for an agent.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum NextAgentStep<'a> {
-    /// Invoke the agent with this event, then call [`AgentRegistry::finish_turn`].
+    /// Invoke the agent with this event, then call [`AgentRegistry::record_invocation_result`].
     Turn(&'a AgentEvent),
     /// Sign the agent's final outcome, then call [`AgentRegistry::record_outcome_envelope`].
     Seal(&'a AgentExitResult),
-    /// Offer the agent to the destination, then [`AgentRegistry::commit_migration`] or [`AgentRegistry::abort_migration`].
+    /// Offer the agent to the destination, then [`AgentRegistry::enter_migration_commit_phase`] or [`AgentRegistry::abort_migration`].
     Offer(&'a AgentMigrationTarget),
-    /// Ask this peer whether it accepted the migrating agent, then call [`AgentRegistry::finish_migration`].
+    /// Ask this peer whether it accepted the migrating agent, then call [`AgentRegistry::apply_migration_decision`].
     QueryDecision(&'a str),
 }
 
 /// The agents on one node, and the node's decisions on incoming migrations.
 #[derive(Clone, Debug)]
 pub struct AgentRegistry {
-    rules: AgentLimits,
+    rules: AgentHostingLimits,
     records: BTreeMap<String, Arc<AgentRecord>>,
     decisions: BTreeMap<String, (bool, u64)>,
 }
 
 impl AgentRegistry {
     /// Creates the state of a node without agents.
-    pub fn new(limits: AgentLimits) -> Self {
+    pub fn new(limits: AgentHostingLimits) -> Self {
         Self { rules: limits, records: BTreeMap::new(), decisions: BTreeMap::new() }
     }
 
@@ -320,7 +320,7 @@ impl AgentRegistry {
     /// Digests of the WebAssembly components that agents still need once `changes` are applied.
     pub fn wasm_digests_in_use<'a>(
         &'a self,
-        changes: &'a AgentJournalChanges,
+        changes: &'a AgentWritesAndReplies,
     ) -> BTreeSet<&'a str> {
         let kept = self.records().map(Arc::as_ref).filter(|it| !changes.rows.contains_key(it.id()));
         let changed = changes.rows.values().filter_map(|row| match row {
@@ -389,17 +389,17 @@ impl AgentRegistry {
         snapshot: &AgentRecord,
         now_ms: u64,
         change: impl FnOnce(&mut AgentRecord),
-    ) -> AgentJournalChanges {
+    ) -> AgentWritesAndReplies {
         self.current_record_if_unchanged(snapshot).map_or_else(
-            AgentJournalChanges::default,
+            AgentWritesAndReplies::default,
             |mut record| {
                 change(&mut record);
-                AgentJournalChanges::default().put_updated_agent_record(record, now_ms)
+                AgentWritesAndReplies::default().put_updated_agent_record(record, now_ms)
             },
         )
     }
 
-    fn check_capacity(&self, new: &AgentRecord) -> Result<(), AgentError> {
+    fn check_live_agent_limit(&self, new: &AgentRecord) -> Result<(), AgentError> {
         let (key, most) = match new.home {
             Some(_) => ("visitors_max", self.rules.visitors_max),
             None => ("agents_max", self.rules.agents_max),
@@ -431,9 +431,9 @@ impl AgentRegistry {
         agent: Agent,
         tools: Vec<Tool>,
         now_ms: u64,
-    ) -> Result<AgentJournalChanges, AgentError> {
-        check_text_size(agent.pending.as_ref().map_or(0, |(_, event)| event.text_bytes()))?;
-        check_text_size(serde_json::json!(tools).to_string().len())?;
+    ) -> Result<AgentWritesAndReplies, AgentError> {
+        check_event_text_size(agent.pending.as_ref().map_or(0, |(_, event)| event.text_bytes()))?;
+        check_event_text_size(serde_json::json!(tools).to_string().len())?;
         tools.iter().try_for_each(|tool| validate_agent_or_tool_name(&tool.name))?;
         // MCP clients reject the whole tool list if one schema lacks this type.
         if tools.iter().any(|tool| tool.parameters["type"] != "object") {
@@ -448,22 +448,22 @@ impl AgentRegistry {
             )));
         }
         let record = AgentRecord { tools, ..AgentRecord::new(agent, None) };
-        self.check_capacity(&record)?;
-        Ok(AgentJournalChanges::default().put_updated_agent_record(record, now_ms))
+        self.check_live_agent_limit(&record)?;
+        Ok(AgentWritesAndReplies::default().put_updated_agent_record(record, now_ms))
     }
 
     /// Enqueues a message or a tool call. `number` is the correlation id of the reply.
     ///
     /// # Errors
     /// When the agent is not active on this node, its inbox is full, or the text is too long.
-    pub fn post_event(
+    pub fn enqueue_event_expecting_reply(
         &self,
         to: &str,
         number: u64,
         event: AgentEvent,
-    ) -> Result<AgentJournalChanges, AgentError> {
+    ) -> Result<AgentWritesAndReplies, AgentError> {
         let (mut record, mut changes) =
-            (AgentRecord::clone(self.find(to)?), AgentJournalChanges::default());
+            (AgentRecord::clone(self.find(to)?), AgentWritesAndReplies::default());
         record.enqueue_event(Some(number), event)?;
         changes.put_record(record);
         Ok(changes)
@@ -474,7 +474,7 @@ impl AgentRegistry {
         &self,
         sender: &str,
         outbox: Vec<(String, String)>,
-    ) -> Result<AgentJournalChanges, AgentError> {
+    ) -> Result<AgentWritesAndReplies, AgentError> {
         let mut receivers = BTreeMap::new();
         for (to, text) in outbox {
             let found = self.find(&to)?;
@@ -489,21 +489,21 @@ impl AgentRegistry {
                 AgentEvent::Message(InboxMessage { sender: sender.to_owned(), text }),
             )?;
         }
-        let mut changes = AgentJournalChanges::default();
+        let mut changes = AgentWritesAndReplies::default();
         receivers.into_values().for_each(|record| changes.put_record(record));
         Ok(changes)
     }
 
     /// Records the result of invoking the agent `invoked_record` with `event`. A failed invocation leaves the agent's storage
     /// unchanged.
-    pub fn finish_turn(
+    pub fn record_invocation_result(
         &self,
         invoked_record: &AgentRecord,
         event: &AgentEvent,
         (effects, next): (AgentInvocationEffects, Result<AgentNextAction, AgentInvocationError>),
         now_ms: u64,
-    ) -> AgentJournalChanges {
-        let mut changes = AgentJournalChanges::default();
+    ) -> AgentWritesAndReplies {
+        let mut changes = AgentWritesAndReplies::default();
         let Some(mut record) = self.current_record_if_unchanged(invoked_record) else {
             return changes;
         };
@@ -541,7 +541,7 @@ impl AgentRegistry {
                     Some((now_ms + u64::from(seconds.max(1)) * 1000, AgentEvent::Timer));
             }
             Ok(AgentNextAction::Go(to)) => {
-                self.start_migration(&mut record, truncate_log_line(&to), now_ms)
+                self.start_migration_if_permitted(&mut record, truncate_log_line(&to), now_ms)
             }
             Ok(AgentNextAction::Done(result)) => record.record_termination(true, result),
             Err(spent @ AgentInvocationError::Spent(_)) => {
@@ -566,7 +566,7 @@ impl AgentRegistry {
         changes.put_updated_agent_record(record, now_ms)
     }
 
-    fn start_migration(&self, record: &mut AgentRecord, to: String, now_ms: u64) {
+    fn start_migration_if_permitted(&self, record: &mut AgentRecord, to: String, now_ms: u64) {
         let agent = &mut record.agent;
         agent.pending = Some((0, AgentEvent::Arrived(to.clone())));
         if to == HOME && record.home.is_none() {
@@ -591,7 +591,7 @@ impl AgentRegistry {
     ///
     /// # Errors
     /// When the agent is unknown, or is a visitor that has left.
-    pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentJournalChanges, AgentError> {
+    pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentWritesAndReplies, AgentError> {
         let seen = self.find(name)?;
         let reason = match &seen.location {
             // An in-doubt visitor would hold its slot for as long as the other node is unresponsive.
@@ -602,7 +602,7 @@ impl AgentRegistry {
             AgentLocation::Leaving(_) if seen.agent.ending.is_some() => {
                 return Ok(self.abort_migration(seen, "it was killed", now_ms));
             }
-            _ if seen.agent.ending.is_some() => return Ok(AgentJournalChanges::default()),
+            _ if seen.agent.ending.is_some() => return Ok(AgentWritesAndReplies::default()),
             AgentLocation::Here | AgentLocation::Leaving(_) => "it was killed".to_owned(),
             AgentLocation::InDoubt(AgentMigrationTarget { to, .. }, _)
             | AgentLocation::Away(AgentMigrationTarget { to, .. }, _) => {
@@ -627,7 +627,7 @@ impl AgentRegistry {
         snapshot: &AgentRecord,
         envelope: Value,
         now_ms: u64,
-    ) -> AgentJournalChanges {
+    ) -> AgentWritesAndReplies {
         self.update_unless_stale(snapshot, now_ms, |record| {
             if let Some(ending) = &mut record.agent.ending {
                 ending.envelope = Some(envelope);
@@ -642,8 +642,8 @@ impl AgentRegistry {
     }
 
     /// Terminates expired agents, and deletes old agent records and migration decisions.
-    pub fn sweep_expired(&self, now_ms: u64) -> AgentJournalChanges {
-        let mut changes = AgentJournalChanges::default();
+    pub fn sweep_expired(&self, now_ms: u64) -> AgentWritesAndReplies {
+        let mut changes = AgentWritesAndReplies::default();
         for record in self.live_records() {
             let is_lost = now_ms >= record.retention_end_ms();
             let reason = if record.is_active()
@@ -678,7 +678,7 @@ impl AgentRegistry {
         expected_record: &AgentRecord,
         reason: &str,
         now_ms: u64,
-    ) -> AgentJournalChanges {
+    ) -> AgentWritesAndReplies {
         self.update_unless_stale(expected_record, now_ms, |record| {
             if matches!(record.location, AgentLocation::Leaving(_)) {
                 record.agent.log.push(&format!("the trip failed: {reason}"));
@@ -693,11 +693,11 @@ impl AgentRegistry {
     ///
     /// # Errors
     /// When the agent is no longer leaving.
-    pub fn commit_migration(
+    pub fn enter_migration_commit_phase(
         &self,
         snapshot: &AgentRecord,
         peer: &str,
-    ) -> Result<AgentJournalChanges, AgentError> {
+    ) -> Result<AgentWritesAndReplies, AgentError> {
         let over = || {
             AgentError::Conflict(
                 "cannot commit the agent's migration: it is no longer in progress".to_owned(),
@@ -705,7 +705,7 @@ impl AgentRegistry {
         };
         let (mut record, mut changes) = (
             self.current_record_if_unchanged(snapshot).ok_or_else(over)?,
-            AgentJournalChanges::default(),
+            AgentWritesAndReplies::default(),
         );
         let AgentLocation::Leaving(ticket) = record.location else { return Err(over()) };
         record.location = AgentLocation::InDoubt(ticket, peer.to_owned());
@@ -715,12 +715,12 @@ impl AgentRegistry {
 
     /// Source side of a migration: applies the destination's decision. Without a `receipt` (its signed
     /// acknowledgement), the migration is retried.
-    pub fn finish_migration(
+    pub fn apply_migration_decision(
         &self,
         snapshot: &AgentRecord,
         receipt: Option<String>,
         now_ms: u64,
-    ) -> AgentJournalChanges {
+    ) -> AgentWritesAndReplies {
         self.update_unless_stale(snapshot, now_ms, |record| {
             match (record.location.clone(), receipt) {
                 (AgentLocation::InDoubt(ticket, _), Some(receipt)) => {
@@ -777,7 +777,7 @@ impl AgentRegistry {
                 AgentRecord::new(agent.clone(), Some(issuer.to_owned()))
             }
         };
-        if !is_within_limits(agent) {
+        if !is_agent_state_within_limits(agent) {
             return refuse("the agent's state exceeds the size limits");
         }
         // Correlation ids are local to the node where the senders waited.
@@ -788,7 +788,7 @@ impl AgentRegistry {
             );
         }
         if record.home.is_some() {
-            self.check_capacity(&record)?;
+            self.check_live_agent_limit(&record)?;
             let grant = self.effective_grant(&record);
             if now_ms >= permit.expires_ms(&grant) || permit.issued_ms > now_ms + SKEW_MS {
                 return refuse(
@@ -819,9 +819,9 @@ impl AgentRegistry {
         hop: u32,
         validated_record: Option<AgentRecord>,
         now_ms: u64,
-    ) -> Result<(bool, AgentJournalChanges), AgentError> {
+    ) -> Result<(bool, AgentWritesAndReplies), AgentError> {
         let (key, mut changes) =
-            (format!("{source}/{:.32}/{hop}", permit.agent), AgentJournalChanges::default());
+            (format!("{source}/{:.32}/{hop}", permit.agent), AgentWritesAndReplies::default());
         if let Some((is_taken, _)) = self.decisions.get(&key) {
             return Ok((*is_taken, changes));
         }

@@ -7,7 +7,7 @@
 //! | channel | node sends | sandbox sends |
 //! |---|---|---|
 //! | the first | the component's bytes | [`CompileResult`] |
-//! | each later one | a [`Turn`](crate::turn::AgentTurnInput), then one reply per host call | [`SandboxToHostMessage`]s |
+//! | each later one | a [`Turn`](crate::turn::AgentInvocationInput), then one reply per host call | [`SandboxToHostMessage`]s |
 //!
 //! Closing a channel cancels its turn.
 
@@ -26,7 +26,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
-use crate::turn::{AgentHost, CODE_BYTES_MAX, TurnOutcome};
+use crate::turn::{AgentHost, AgentInvocationOutcome, CODE_BYTES_MAX};
 
 /// Protocol version. Raise the suffix when a message changes: the two binaries are built separately.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "/1");
@@ -43,7 +43,7 @@ pub enum SandboxToHostMessage {
     /// The agent calls a host function and waits for the reply.
     Call(HostCall),
     /// The agent has finished handling the event. After a timeout, this may arrive while a host call is still pending.
-    Done(TurnOutcome),
+    Done(AgentInvocationOutcome),
 }
 
 /// Call from a sandboxed agent to the node: a method of [`AgentHost`] with its arguments. The reply is that method's result.
@@ -138,7 +138,7 @@ impl SandboxChannel {
 ///
 /// # Errors
 /// As `sendmsg(2)`.
-pub fn send_channel(control: BorrowedFd<'_>, channel: &UnixStream) -> io::Result<()> {
+pub fn send_channel_socket(control: BorrowedFd<'_>, channel: &UnixStream) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let (descriptors, mut ancillary) = ([channel.as_fd()], SendAncillaryBuffer::new(&mut space));
     ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));

@@ -15,7 +15,7 @@ pub const CODE_BYTES_MAX: usize = 32 << 20;
 
 /// Input of a turn: one invocation of a sandboxed agent to handle one event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AgentTurnInput {
+pub struct AgentInvocationInput {
     /// State of the agent before the turn; see [`AgentInvocationEffects::unchanged`].
     pub before: AgentInvocationEffects,
     /// The agent's capabilities and quotas on this node.
@@ -29,14 +29,15 @@ pub struct AgentTurnInput {
 }
 
 /// Result of one agent invocation: its side effects, and its next action or error.
-pub type TurnOutcome = (AgentInvocationEffects, Result<AgentNextAction, AgentInvocationError>);
+pub type AgentInvocationOutcome =
+    (AgentInvocationEffects, Result<AgentNextAction, AgentInvocationError>);
 
 /// Future returned by a call from a WebAssembly agent to the node. The error text is passed to the agent.
 pub type HostFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
 
 /// Text that a model generated for a sandboxed agent, with its token count and envelope id.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct AgentCompletion {
+pub struct ModelCompletionForAgent {
     /// Generated text.
     pub text: String,
     /// Total number of prompt and completion tokens.
@@ -48,7 +49,7 @@ pub struct AgentCompletion {
 /// Functions that the node provides to a sandboxed agent. The sandbox checks the agent's permit before it calls them.
 pub trait AgentHost: Send + Sync {
     /// Generates a completion.
-    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, AgentCompletion>;
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, ModelCompletionForAgent>;
     /// Stores `text` in the node's pattern memory (semantic text store).
     fn learn_pattern(&self, text: String) -> HostFuture<'_, ()>;
     /// Returns the texts in pattern memory that are most similar to `query`.
@@ -99,7 +100,7 @@ impl AgentInvocationEffects {
 }
 
 /// Returns the digest that identifies a WebAssembly component in an agent's permit.
-pub fn code_digest(bytes: &[u8]) -> String {
+pub fn wasm_component_digest(bytes: &[u8]) -> String {
     domain_separated_digest(bytes).to_hex()
 }
 

@@ -5,9 +5,9 @@ mod stream;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::anthropic::{AnthropicOptions, CacheBreakpoint};
+use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
-use bizra_domain::inference::tools::{AnswerFormat, Tool};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool};
 use reqwest::header::HeaderValue;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use serde_json::{Value, json};
@@ -86,7 +86,7 @@ impl AnthropicServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<AnthropicStream, ServerError> {
-        let mut post = upstream::post(
+        let mut post = upstream::build_post_recording_body_hash(
             &self.client,
             format!("{}messages", self.url),
             &request_body(model, request),
@@ -132,7 +132,10 @@ pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str>
         ("temperature", sampling.temperature.is_some_and(|it| it > 1.0)),
         (
             "response_format",
-            !matches!(request.format.as_deref(), None | Some(AnswerFormat::JsonSchema(_))),
+            !matches!(
+                request.format.as_deref(),
+                None | Some(StructuredOutputFormat::JsonSchema(_))
+            ),
         ),
         ("logit_bias", !sampling.logit_bias.is_empty()),
         ("min_p", is_set(sampling.min_p, 0.0)),
@@ -152,7 +155,7 @@ fn parse_prompt_too_long(error: &ServerError) -> Option<ServerError> {
 }
 
 fn request_body(model: &str, request: &InferenceRequest) -> Value {
-    let none = AnthropicOptions::default();
+    let none = AnthropicRequestOptions::default();
     let (options, sampling) = (request.anthropic.as_deref().unwrap_or(&none), &request.sampling);
     let system = request.system.as_ref().map(|text| {
         with_cache_breakpoint(
@@ -180,7 +183,7 @@ fn request_body(model: &str, request: &InferenceRequest) -> Value {
         effort => (Value::Null, json!(effort.map(|it| if it == "minimal" { "low" } else { it }))),
     };
     let schema = match request.format.as_deref() {
-        Some(AnswerFormat::JsonSchema(schema)) => {
+        Some(StructuredOutputFormat::JsonSchema(schema)) => {
             json!({ "type": "json_schema", "schema": schema })
         }
         _ => Value::Null,
@@ -237,7 +240,7 @@ fn with_cache_breakpoint(mut blocks: Vec<Value>, breakpoint: &CacheBreakpoint) -
 }
 
 /// Builds the `messages` array with alternating roles. Tool results and non-leading system messages get the user role.
-fn messages_json(request: &InferenceRequest, options: &AnthropicOptions) -> Vec<Value> {
+fn messages_json(request: &InferenceRequest, options: &AnthropicRequestOptions) -> Vec<Value> {
     let (mut merged, mut number) = (Vec::<(&str, Vec<Value>)>::new(), 0);
     for message in request.messages().skip(usize::from(request.system.is_some())) {
         number += usize::from(message.role != Role::System);

@@ -173,7 +173,8 @@ impl ModelServer {
             // Anthropic's newer models reject a prefill.
             Self::Anthropic(_) => false,
         };
-        request.is_plain_text() && (request.form != InferenceRequestKind::Chat || continues_chat)
+        request.expects_plain_text_output()
+            && (request.form != InferenceRequestKind::Chat || continues_chat)
     }
 
     /// Sends `request` to `model` and returns the response stream.
@@ -188,7 +189,7 @@ impl ModelServer {
         if let Some(task) = EmbedOrRerankInput::from_request(request) {
             let end = match self {
                 Self::Ollama(server) => server.embed(model, &task, request.load).await?,
-                Self::OpenAi(server) => server.run_encoder_task(model, &task).await?,
+                Self::OpenAi(server) => server.embed_or_rerank(model, &task).await?,
                 Self::Anthropic(_) => {
                     return Err(ServerError::Refused(
                         "the Messages API does not support embeddings or rerank".to_owned(),
@@ -211,7 +212,7 @@ impl ModelServer {
         let is_decision = request.form == InferenceRequestKind::Decision;
         Ok(match self {
             Self::Ollama(server) if is_decision => {
-                ServerStream::OpenAi(server.ask_decision_model(model, &request.prompt).await?)
+                ServerStream::OpenAi(server.query_decision_model(model, &request.prompt).await?)
             }
             Self::OpenAi(server) if is_decision => {
                 ServerStream::OpenAi(server.query_decision_model(model, &request.prompt).await?)

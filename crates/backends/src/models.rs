@@ -46,7 +46,7 @@ use bizra_domain::model_store::listing::RemovedModel;
 use bizra_domain::model_store::{
     DiskFull, GgufShardName, ModelName, PullProgress, Sha256, check_disk_space,
 };
-use bizra_os::machine::free_bytes;
+use bizra_os::machine::available_disk_bytes;
 use bizra_os::private_file;
 pub use error::ModelStoreError;
 pub use part::{StopFlag, StopOnDrop};
@@ -166,7 +166,7 @@ impl ModelStore {
     /// Opens the store in `data_dir`, which will keep `free_bytes_min` bytes of the disk free. Creates no directories
     /// yet.
     pub fn new(data_dir: &Path, free_bytes_min: u64) -> Self {
-        let free = Arc::new(free_bytes);
+        let free = Arc::new(available_disk_bytes);
         Self {
             dir: data_dir.join(DIR_NAME),
             free_bytes_min,
@@ -180,12 +180,12 @@ impl ModelStore {
     pub fn from_config(config: &Config) -> Self {
         let store = Self::new(&config.node.data_dir, config.store.free_bytes_min);
         Self { edge: Some(Arc::new(config.inference.edge.clone())), ..store }
-            .with_caches(ExternalModelCaches::for_current_user())
+            .with_external_caches(ExternalModelCaches::for_current_user())
     }
 
     /// Makes the store list and link the models in other applications' `caches`.
     #[must_use]
-    pub fn with_caches(self, caches: ExternalModelCaches) -> Self {
+    pub fn with_external_caches(self, caches: ExternalModelCaches) -> Self {
         Self { caches: Arc::new(caches), ..self }
     }
 
@@ -195,7 +195,7 @@ impl ModelStore {
     }
 
     /// Returns the RAM and GPU memory available for models. Blocks while llama.cpp lists its devices.
-    pub fn available_memory(&self) -> ModelMemoryBudget {
+    pub fn detect_model_memory_budget(&self) -> ModelMemoryBudget {
         let machine = bizra_os::machine::detect_resources();
         // Use total rather than free memory, since loaded models can be evicted.
         let all = machine.memory.into_iter().chain(machine.limit).map(|it| it.total / 4 * 3).min();
@@ -226,7 +226,7 @@ impl ModelStore {
     pub fn list_installed_models(&self) -> Result<Vec<InstalledModel>, ModelStoreError> {
         let index = self.read_index()?;
         let described = |record: &ModelRecord| {
-            let mut model = self.describe_installed(record);
+            let mut model = self.installed_model_from_record(record);
             let mut earlier = index.records().iter().filter(|it| it.added_ms < record.added_ms);
             // The untagged repository name keeps resolving to the quantization that was installed first.
             if earlier.any(|it| it.repository() == record.repository()) {
@@ -238,19 +238,19 @@ impl ModelStore {
     }
 
     /// Returns the record of the first undamaged model for which `is_wanted` is true.
-    pub fn find_record(
+    pub fn find_undamaged_record(
         &self,
         is_wanted: impl Fn(&InstalledModel, &ModelRecord) -> bool,
     ) -> Option<ModelRecord> {
         let index = self.read_index().ok()?;
         let is_it = |record: &&ModelRecord| {
-            Some(self.describe_installed(record))
+            Some(self.installed_model_from_record(record))
                 .is_some_and(|it| it.damage.is_none() && is_wanted(&it, record))
         };
         index.records().iter().find(is_it).cloned()
     }
 
-    fn describe_installed(&self, record: &ModelRecord) -> InstalledModel {
+    fn installed_model_from_record(&self, record: &ModelRecord) -> InstalledModel {
         let repository = record.repository().map(|it| format!("hf.co/{it}"));
         let tags = [
             record.file_name.as_deref().and_then(quantization_of),
@@ -294,7 +294,7 @@ impl ModelStore {
     /// Returns the path from which an engine loads the model.
     fn model_path(&self, record: &ModelRecord) -> PathBuf {
         match snapshot_symlink_names(record).first() {
-            Some(first) => self.snapshots_dir().join(record.content_id()).join(first),
+            Some(first) => self.snapshots_dir().join(record.file_set_digest()).join(first),
             None => self.blob_path(&record.sha256),
         }
     }
@@ -450,4 +450,4 @@ fn sync_dir(dir: &Path) -> Result<(), ModelStoreError> {
 }
 
 /// Borrowed callback that receives the progress of a model download, import or verification.
-pub type ProgressFn<'t> = &'t (dyn Fn(PullProgress) + Send + Sync);
+pub type ProgressCallbackRef<'t> = &'t (dyn Fn(PullProgress) + Send + Sync);

@@ -22,7 +22,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::memory::CONTEXT_MAX;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{
-    InferenceRequest, KeepAlive, ModelFootprint, ModelLoadOptions, estimate,
+    InferenceRequest, KeepAlive, ModelLoadOptions, ModelMemoryFootprint, estimate,
 };
 use ollama_rs::Ollama;
 use ollama_rs::error::OllamaError;
@@ -35,7 +35,7 @@ use serde_json::json;
 use crate::decision::query_decision_model;
 use crate::ollama::chat::{OllamaStream, THINK, endpoint_path, request_body};
 use crate::ollama::context::{ModelContextSizes, is_context_overflow};
-use crate::ollama::frames::FrameError;
+use crate::ollama::frames::OllamaStreamError;
 use crate::openai::OpenAiStream;
 use crate::task::run_in_batches;
 use crate::upstream;
@@ -45,10 +45,10 @@ use crate::upstream::{
     root_cause_message, sanitize_message,
 };
 
-impl From<FrameError> for ServerError {
-    fn from(error: FrameError) -> Self {
+impl From<OllamaStreamError> for ServerError {
+    fn from(error: OllamaStreamError) -> Self {
         match error {
-            FrameError::Reported(message) => Self::Refused(sanitize_message(&message)),
+            OllamaStreamError::Reported(message) => Self::Refused(sanitize_message(&message)),
             other => Self::Unreadable(other.to_string()),
         }
     }
@@ -109,7 +109,7 @@ impl OllamaServer {
             );
             let expiry =
                 running.and_then(|it| it.expires_at.as_ref()?.parse::<jiff::Timestamp>().ok());
-            let footprint = ModelFootprint {
+            let footprint = ModelMemoryFootprint {
                 bytes: running.map_or(0, |it| it.size),
                 gpu_bytes: running.map_or(0, |it| it.size_vram),
                 expires_ms: expiry.and_then(|it| it.as_millisecond().try_into().ok()),
@@ -182,7 +182,10 @@ impl OllamaServer {
             ]),
             supports_tools: can("tools"),
             supports_images: can("vision"),
-            footprint: ModelFootprint { file_bytes: model.size, ..ModelFootprint::default() },
+            footprint: ModelMemoryFootprint {
+                file_bytes: model.size,
+                ..ModelMemoryFootprint::default()
+            },
             is_loaded: false,
             name: model.name,
             modified_at: model.modified_at,
@@ -212,7 +215,7 @@ impl OllamaServer {
         request: &InferenceRequest,
     ) -> Result<OllamaStream, ServerError> {
         let mut body = request_body(model, request);
-        let prompt_tokens = estimate::prompt_tokens(request);
+        let prompt_tokens = estimate::estimate_prompt_tokens(request);
         // All clients share the context size, so grow it only for a prompt that needs it.
         let asked = request.load.context_tokens.unwrap_or(0).min(CONTEXT_MAX);
         let mut wanted =
@@ -332,11 +335,11 @@ impl OllamaServer {
             .await
     }
 
-    /// Asks the decision model (classifier) `model` for the answer probabilities of `questions`; see [`ask_decision_model`].
+    /// Asks the decision model (classifier) `model` for the answer probabilities of `questions`; see [`query_decision_model`].
     ///
     /// # Errors
-    /// As [`ask_decision_model`].
-    pub(super) async fn ask_decision_model(
+    /// As [`query_decision_model`].
+    pub(super) async fn query_decision_model(
         &self,
         model: &str,
         questions: &str,
@@ -358,7 +361,11 @@ impl OllamaServer {
         body: &serde_json::Value,
     ) -> Result<Response, ServerError> {
         let wait = self.timeouts.first_token;
-        let send = crate::upstream::post(&self.client, format!("{}api/{endpoint}", self.url), body);
+        let send = crate::upstream::build_post_recording_body_hash(
+            &self.client,
+            format!("{}api/{endpoint}", self.url),
+            body,
+        );
         match tokio::time::timeout(wait, send.send()).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
@@ -396,7 +403,7 @@ struct OllamaListedModel {
     name: String,
     digest: Option<String>,
     #[serde(default)]
-    details: OllamaTagDetails,
+    details: OllamaListedModelDetails,
     /// Memory that the model uses, in bytes. Like the following fields, set only for a loaded model.
     #[serde(default)]
     size: u64,
@@ -407,7 +414,7 @@ struct OllamaListedModel {
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct OllamaTagDetails {
+struct OllamaListedModelDetails {
     quantization_level: Option<String>,
 }
 

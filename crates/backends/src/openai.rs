@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::role_order::{
     STRICTEST, contains_all_messages, role_order_variants, roles_alternate,
 };
@@ -163,7 +163,7 @@ impl OpenAiServer {
             self.fit_messages_to_chat_template(request, &mut body).await?;
         }
         if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.form) {
-            chat::prefill_reasoning(request, &mut body);
+            chat::add_reasoning_prefill(request, &mut body);
             let rendered = match self.request_json("apply-template", Some(&json!(body))).await {
                 Err(ServerError::Rejected { .. } | ServerError::UnknownModel(_)) => Value::Null,
                 rendered => rendered?,
@@ -186,8 +186,8 @@ impl OpenAiServer {
             stop,
             ..ResponsePostprocessOptions::default()
         };
-        match non_alternating_turns(request).filter(|_| !self.is_llama_cpp()) {
-            Some(turns) => self.send_with_layout_fallback(model, turns, body, expected).await,
+        match messages_if_roles_do_not_alternate(request).filter(|_| !self.is_llama_cpp()) {
+            Some(turns) => self.send_with_role_order_fallback(model, turns, body, expected).await,
             None => self.send_with_parameter_fallback(model, request.form, body, expected).await,
         }
     }
@@ -199,7 +199,9 @@ impl OpenAiServer {
         request: &InferenceRequest,
         body: &mut Map<String, Value>,
     ) -> Result<(), ServerError> {
-        for turns in non_alternating_turns(request).into_iter().flat_map(role_order_variants) {
+        for turns in
+            messages_if_roles_do_not_alternate(request).into_iter().flat_map(role_order_variants)
+        {
             let messages: Value = turns.iter().map(|it| message_json(it.into(), true)).collect();
             let asked = json!({ "model": body.get("model"), "messages": messages, "tools": body.get("tools") });
             match self.request_json("apply-template", Some(&asked)).await {
@@ -225,10 +227,10 @@ impl OpenAiServer {
     /// Sends the conversation in successive layouts (original, then with messages merged) until the server accepts one.
     /// Servers other than llama.cpp do not expose their chat template, and report a template error as 400 or 500. Fails
     /// with the first error.
-    async fn send_with_layout_fallback(
+    async fn send_with_role_order_fallback(
         &self,
         model: &str,
-        turns: Vec<ChatTurn>,
+        turns: Vec<ChatMessage>,
         mut body: Map<String, Value>,
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
@@ -290,7 +292,7 @@ impl OpenAiServer {
     /// Makes a request's parameters determine sampling in llama.cpp, which otherwise takes further samplers from its
     /// command line and from the model file's `general.sampling` keys.
     #[must_use]
-    pub fn with_pinned_samplers(self) -> Self {
+    pub fn with_fixed_sampler_chain(self) -> Self {
         Self { pins_samplers: true, ..self }
     }
 
@@ -335,7 +337,7 @@ impl OpenAiServer {
     ///
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not return one result per input.
-    pub async fn run_encoder_task(
+    pub async fn embed_or_rerank(
         &self,
         model: &str,
         task: &EmbedOrRerankInput,
@@ -405,9 +407,9 @@ impl OpenAiServer {
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
         if self.pins_samplers && self.is_llama_cpp() {
-            chat::pin_llama_samplers(&mut body);
+            chat::set_fixed_sampler_chain(&mut body);
         }
-        let mut how = self.stream_mode();
+        let mut how = self.supported_streaming_options();
         // Terminates: each retry drops or replaces a rejected parameter.
         loop {
             how.write_to_request_body(&mut body);
@@ -434,7 +436,7 @@ impl OpenAiServer {
         }
     }
 
-    fn stream_mode(&self) -> StreamingOptions {
+    fn supported_streaming_options(&self) -> StreamingOptions {
         StreamingOptions {
             streams: self.capabilities.supports_streaming.load(Ordering::Relaxed),
             asks_for_usage: self.capabilities.supports_stream_usage.load(Ordering::Relaxed),
@@ -449,9 +451,12 @@ impl OpenAiServer {
     ) -> Result<Response, ServerError> {
         let wait =
             if streaming.streams { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
-        let send =
-            upstream::post(&self.client, format!("{}{}", self.url, endpoint_path(kind)), body)
-                .send();
+        let send = upstream::build_post_recording_body_hash(
+            &self.client,
+            format!("{}{}", self.url, endpoint_path(kind)),
+            body,
+        )
+        .send();
         match timeout(wait, send).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
@@ -482,10 +487,10 @@ impl OpenAiServer {
 }
 
 /// Returns the messages of a chat if their roles do not alternate, which a strict chat template may reject.
-fn non_alternating_turns(request: &InferenceRequest) -> Option<Vec<ChatTurn>> {
+fn messages_if_roles_do_not_alternate(request: &InferenceRequest) -> Option<Vec<ChatMessage>> {
     let is_unusual = request.form == InferenceRequestKind::Chat
         && !roles_alternate(request.messages().map(|it| it.role));
-    is_unusual.then(|| request.messages().map(ChatTurn::from).collect())
+    is_unusual.then(|| request.messages().map(ChatMessage::from).collect())
 }
 
 /// Whether an error comes from the chat template rather than from a transient fault, judging by its text.

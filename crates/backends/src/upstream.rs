@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_domain::inference::ModelFootprint;
+use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, RETRY_AFTER};
@@ -125,7 +125,7 @@ pub struct ServerModelInfo {
     /// Whether the model accepts images. Assumed true if not reported.
     pub supports_images: bool,
     /// File size, memory use and unload time.
-    pub footprint: ModelFootprint,
+    pub footprint: ModelMemoryFootprint,
 }
 
 impl ServerModelInfo {
@@ -221,7 +221,7 @@ pub(super) async fn request_json(
     request_timeout: Duration,
 ) -> Result<Value, ServerError> {
     let request = match body {
-        Some(body) => post(client, url, body),
+        Some(body) => build_post_recording_body_hash(client, url, body),
         None => client.get(url),
     };
     let work = async {
@@ -296,7 +296,7 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
 
 /// Builds a POST request with `body` as JSON. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
 /// hash the exact bytes sent.
-pub(super) fn post(
+pub(super) fn build_post_recording_body_hash(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: &impl serde::Serialize,

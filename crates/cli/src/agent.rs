@@ -141,7 +141,7 @@ pub(super) async fn run(
             let header = ["ID", "NAME", "STATE", "TO", "VISITOR", "FUEL", "TOKENS", "TRIPS"];
             let keys =
                 ["id", "name", "state", "destination", "is_visitor", "fuel", "tokens", "trips"];
-            show::json_table(&it["agents"], &header, &keys)
+            show::format_json_array_as_table(&it["agents"], &header, &keys)
         }),
         AgentCommand::Logs { agent } => {
             output.print(&target.client()?.get(&["agents", &agent, "logs"]).await?, |it| {
@@ -167,14 +167,20 @@ pub(super) async fn run(
                 Some(json!({ "name": format!("bizra__{name}"), "description": tool["description"] }))
             });
             output.print(&tools.collect(), |it| {
-                show::json_table(it, &["TOOL", "DESCRIPTION"], &["name", "description"])
+                show::format_json_array_as_table(
+                    it,
+                    &["TOOL", "DESCRIPTION"],
+                    &["name", "description"],
+                )
             })
         }
     }
 }
 
 fn printable_text(text: &Value) -> String {
-    text.as_str().map(|it| printable::escape_text(it.trim_end()) + "\n").unwrap_or_default()
+    text.as_str()
+        .map(|it| printable::escape_multiline_text(it.trim_end()) + "\n")
+        .unwrap_or_default()
 }
 
 fn path_error(path: &Path, reason: impl Display) -> CliError {

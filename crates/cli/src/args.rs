@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bizra_domain::fault::Fault;
+use bizra_domain::fault::InjectableFault;
 use bizra_proof::id::NodeId;
 use bizra_terminal::args::parse_duration;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -253,7 +253,7 @@ pub(super) enum EnvelopeCommand {
         id: String,
     },
     /// Print an answer as one file that anybody can verify offline (a bundle)
-    Export(ExportArgs),
+    Export(EnvelopeExportArgs),
     /// Erase stored answers from the data directory; their hashes stay, and the transparency log stays valid
     #[group(required = true, multiple = false)]
     Erase {
@@ -293,11 +293,11 @@ pub(super) enum LogCommand {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ExportArgs {
+pub(super) struct EnvelopeExportArgs {
     /// Id of the envelope (pci_...) or of the answer (chatcmpl-..., resp_... or msg_...)
     pub(super) id: String,
     #[command(flatten)]
-    pub(super) question: QuestionArgs,
+    pub(super) question: OriginalPromptArgs,
     /// File with the node's response, which has the model's reasoning; the node does not store that
     #[arg(long, value_name = "FILE", group = "format")]
     pub(super) response: Option<PathBuf>,
@@ -322,12 +322,12 @@ pub(super) struct ReplayArgs {
     #[arg(long, value_name = "FILE|NAME")]
     pub(super) model: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) question: QuestionArgs,
+    pub(super) question: OriginalPromptArgs,
 }
 
 // The question of an answer, of which its envelope and the node have only a hash.
 #[derive(Debug, Args)]
-pub(super) struct QuestionArgs {
+pub(super) struct OriginalPromptArgs {
     /// Original prompt; - reads standard input
     #[arg(long, value_name = "TEXT")]
     pub(super) prompt: Option<String>,
@@ -382,15 +382,16 @@ pub(super) enum ActorsCommand {
         name: String,
         /// Kind of fault to inject; kinds other than 'error' require the setting chaos.enabled [default: error]
         #[arg(long, value_parser = fault_parser())]
-        kind: Option<Fault>,
+        kind: Option<InjectableFault>,
     },
 }
 
 /// Returns a parser for fault kinds that lists all of them in `--help`.
-fn fault_parser() -> impl TypedValueParser<Value = Fault> {
-    let named = |fault: Fault| PossibleValue::new(fault.as_str()).help(fault.description());
-    PossibleValuesParser::new(Fault::ALL.map(named)).try_map(|name| {
-        Fault::from_name(&name).ok_or_else(|| format!("unknown fault kind: {name}"))
+fn fault_parser() -> impl TypedValueParser<Value = InjectableFault> {
+    let named =
+        |fault: InjectableFault| PossibleValue::new(fault.as_str()).help(fault.description());
+    PossibleValuesParser::new(InjectableFault::ALL.map(named)).try_map(|name| {
+        InjectableFault::from_name(&name).ok_or_else(|| format!("unknown fault kind: {name}"))
     })
 }
 
@@ -608,7 +609,7 @@ pub(super) struct ChaosArgs {
     pub(super) actor: Vec<String>,
     /// Fault kind to inject; repeatable [default: all except freeze]
     #[arg(long, value_parser = fault_parser())]
-    pub(super) kind: Vec<Fault>,
+    pub(super) kind: Vec<InjectableFault>,
     /// Seed for the random choice of actors and fault kinds [default: random]
     #[arg(long)]
     pub(super) seed: Option<u64>,
@@ -627,7 +628,7 @@ mod tests {
 
     #[test]
     fn every_fault_kind_parses_by_name() {
-        for fault in Fault::ALL {
+        for fault in InjectableFault::ALL {
             let args = ["bizra", "actors", "stop", "x", "--kind", fault.as_str()];
             let Command::Actors(args) = BizraArgs::try_parse_from(args).unwrap().command else {
                 panic!("another command");

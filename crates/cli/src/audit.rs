@@ -52,7 +52,11 @@ pub(super) fn verify(
     };
     let found = files.verify_records(&mut |_| {})?;
     if is_json {
-        write!(out, "{}", printable::format_json(&found.to_json(files.anchor.is_some()), true))?;
+        write!(
+            out,
+            "{}",
+            printable::format_terminal_safe_json(&found.to_json(files.anchor.is_some()), true)
+        )?;
     } else {
         write!(out, "{}", found.to_text(files.anchor.is_some()))?;
     }
@@ -78,7 +82,11 @@ pub(super) fn print_last_records(
     })?;
     if is_json {
         let records: Vec<Value> = last.iter().map(audit_record_to_json).collect();
-        write!(out, "{}", printable::format_json(&json!({ "records": records }), true))?;
+        write!(
+            out,
+            "{}",
+            printable::format_terminal_safe_json(&json!({ "records": records }), true)
+        )?;
     } else {
         for record in &last {
             let event = printable::escape_line(&record.event.to_string());
@@ -86,7 +94,7 @@ pub(super) fn print_last_records(
         }
     }
     if let (Some(broken), false) = (&found.broken, is_json) {
-        writeln!(out, "{}", format_problem(broken))?;
+        writeln!(out, "{}", format_broken_chain_line(broken))?;
     }
     Ok(u8::from(found.broken.is_some()))
 }
@@ -205,7 +213,7 @@ impl AuditReport {
     fn to_text(&self, is_anchored: bool) -> String {
         let head = self.head.unwrap_or(AuditChainHead::START);
         let mut text = match (&self.broken, self.records) {
-            (Some(broken), _) => format!("{}\n", format_problem(broken)),
+            (Some(broken), _) => format!("{}\n", format_broken_chain_line(broken)),
             (None, 0) => "valid: no records\n".to_owned(),
             (None, _) => format!(
                 "valid: records {} to {}, last hash {}\n",
@@ -227,7 +235,7 @@ impl AuditReport {
     }
 }
 
-fn format_problem((file, line, problem): &(PathBuf, u64, String)) -> String {
+fn format_broken_chain_line((file, line, problem): &(PathBuf, u64, String)) -> String {
     printable::escape_line(&format!("broken: {}:{line}: {problem}", file.display()))
 }
 

@@ -7,11 +7,13 @@ use std::path::{Path, PathBuf};
 
 use bizra_domain::passphrase::Passphrase;
 use bizra_os::clock;
-use bizra_os::machine::free_bytes;
+use bizra_os::machine::available_disk_bytes;
 use bizra_proof::audit::{ANCHOR_NAME, ARCHIVE_PREFIX, FILE_NAME};
 use bizra_store::keystore::{Keystore, encrypted_file};
 use bizra_store::lock::{DirLock, LockError};
-use bizra_store::{ANCHOR_FILE, Store, repair, snapshot, snapshot_into};
+use bizra_store::{
+    ANCHOR_FILE, Store, run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file,
+};
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase;
 use clap::Args;
@@ -130,14 +132,15 @@ fn write_backup(
     passphrase: Option<Passphrase>,
 ) -> Result<(), CliError> {
     if holds_dir_lock {
-        repair(data_dir)?;
+        run_crash_recovery(data_dir)?;
     }
     let config = data_dir.join(CONFIG);
     if let Some(passphrase) = passphrase {
         // The plaintext copy is an unnamed file, kept off the backup medium if the data directory has enough space.
-        let has_room = free_bytes(data_dir) > Some(2 * fs::metadata(data_dir.join(STORE))?.len());
+        let has_room =
+            available_disk_bytes(data_dir) > Some(2 * fs::metadata(data_dir.join(STORE))?.len());
         let mut plain = tempfile::tempfile_in(if has_room { data_dir } else { &args.to })?;
-        snapshot_into(data_dir, plain.try_clone()?)?;
+        snapshot_store_to_file(data_dir, plain.try_clone()?)?;
         plain.rewind()?;
         let encrypt = |from: File, name| {
             write_private_file(&encrypted_file_path(&args.to, name), |to| {
@@ -152,12 +155,12 @@ fn write_backup(
             Keystore::new(data_dir).copy_to(&args.to, || Ok::<_, CliError>(passphrase))?;
         }
     } else {
-        snapshot(data_dir, &args.to)?;
+        snapshot_store_to_dir(data_dir, &args.to)?;
         if config.exists() {
             copy_file(data_dir, &args.to, CONFIG)?;
         }
     }
-    copy_audit(data_dir, &args.to)?;
+    copy_audit_log(data_dir, &args.to)?;
     Ok(File::open(&args.to)?.sync_all()?)
 }
 
@@ -176,7 +179,7 @@ fn write_private_file(path: &Path, fill: impl FnOnce(&File) -> io::Result<()>) -
 ///
 /// The anchor file, which records the log's last position, is copied first: the log only grows, so the copy never looks
 /// truncated.
-fn copy_audit(from: &Path, to: &Path) -> Result<(), CliError> {
+fn copy_audit_log(from: &Path, to: &Path) -> Result<(), CliError> {
     for _ in 0..AUDIT_COPY_ATTEMPTS_MAX {
         let files = list_audit_files(from)?;
         if files.iter().any(|name| name == ANCHOR_NAME) {
@@ -236,7 +239,7 @@ pub(super) async fn restore(
     if args.accept {
         store.acknowledge_restored_copy().await?;
     }
-    let owner = store.owner()?.map(|owner| owner.to_hex());
+    let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
     let budgets = store.load_api_key_budgets(clock::now_ms())?;
     let suspended: Vec<_> =
         budgets.keys().filter(|key| key.is_suspended).map(|key| &key.name).collect();

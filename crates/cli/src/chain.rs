@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::commands::{CommandOutputStreams, json_object, open_input, read_json};
-use crate::federation::{find_member, resolve_node_id};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none, open_input, read_json};
+use crate::federation::{fetch_member_node_id, resolve_node_id};
 use crate::show;
 
 const CHAIN_PATH: &[&str] = &["federation", "chain"];
@@ -104,8 +104,8 @@ pub(super) async fn run_genesis(
     let status = match command {
         None => target.client()?.get(CHAIN_PATH).await?,
         Some(GenesisCommand::Found { name, threshold, key }) => {
-            back_up_key(&key, target, output).await?;
-            let body = json_object([
+            back_up_signing_key(&key, target, output).await?;
+            let body = json_object_omitting_none([
                 ("name", Some(name.into())),
                 ("instead", Some(key.instead.into())),
                 ("threshold", threshold.map(Into::into)),
@@ -113,7 +113,7 @@ pub(super) async fn run_genesis(
             target.client()?.post(&["federation", "genesis"], &body).await?
         }
         Some(GenesisCommand::Sign { id, key }) => {
-            back_up_key(&key, target, output).await?;
+            back_up_signing_key(&key, target, output).await?;
             target
                 .client()?
                 .post(
@@ -134,7 +134,7 @@ pub(super) async fn run_genesis(
                     Ok(state) => json!({ "valid": true, "federation": state.federation }),
                     Err(reason) => json!({ "valid": false, "reason": reason }),
                 };
-            return output.print_with_exit_code(&verdict, "valid", |it| {
+            return output.print_with_exit_code_from_field(&verdict, "valid", |it| {
                 format_genesis(&document) + &show::format_key_value_lines(it)
             });
         }
@@ -160,7 +160,7 @@ pub(super) async fn run_genesis(
 /// Backs up the node's key to the `--keep-key` file and tests that it can be restored.
 ///
 /// An existing file is only tested, never overwritten, so the command can be repeated.
-async fn back_up_key(
+async fn back_up_signing_key(
     args: &GenesisSigningArgs,
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
@@ -226,22 +226,25 @@ pub(super) async fn run_vote(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let Some(command) = command else {
-        return say.print(&client.get(CHAIN_PATH).await?, show_validators);
+        return say.print(&client.get(CHAIN_PATH).await?, format_validator_status);
     };
     let status = require_genesis(client).await?;
     let (motion, body) = match command {
         VoteCommand::Admit { node } => {
-            ("admit", json!({ "node_id": find_member(&node, client).await? }))
+            ("admit", json!({ "node_id": fetch_member_node_id(&node, client).await? }))
         }
         VoteCommand::Expel { node } => {
             ("expel", json!({ "node_id": resolve_node_id(&node, &status["validators"])? }))
         }
         VoteCommand::Constitution => ("constitution", json!({})),
     };
-    say.print(&client.post(&["federation", "motions", motion], &body).await?, show_validators)
+    say.print(
+        &client.post(&["federation", "motions", motion], &body).await?,
+        format_validator_status,
+    )
 }
 
-fn show_validators(status: &Value) -> String {
+fn format_validator_status(status: &Value) -> String {
     let mut shown = show::format_json_for_terminal(&status["summary"]) + "\n";
     let mut validators = status["validators"].clone();
     for validator in validators.as_array_mut().into_iter().flatten().filter(|it| it.is_object()) {
@@ -255,7 +258,7 @@ fn show_validators(status: &Value) -> String {
     }
     if !validators[0].is_null() {
         shown += "\n";
-        shown += &show::json_table(
+        shown += &show::format_json_array_as_table(
             &validators,
             &["VALIDATOR", "NODE ID", "BLOCK", "NOTE"],
             &["name", "node_id", "height", "note"],
@@ -263,7 +266,7 @@ fn show_validators(status: &Value) -> String {
     }
     if !status["motions"][0].is_null() {
         shown += "\n";
-        shown += &show::json_table(
+        shown += &show::format_json_array_as_table(
             &status["motions"],
             &["OPEN MOTION", "NEEDS", "BACKED BY"],
             &["motion", "needed", "backers"],
@@ -294,7 +297,7 @@ pub(super) async fn run_block_command(
         }),
         Err(reason) => json!({ "valid": false, "reason": reason }),
     };
-    output.print_with_exit_code(&verdict, "valid", show::format_key_value_lines)
+    output.print_with_exit_code_from_field(&verdict, "valid", show::format_key_value_lines)
 }
 
 async fn export_chain(

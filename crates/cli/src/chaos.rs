@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
-use bizra_domain::fault::Fault;
+use bizra_domain::fault::InjectableFault;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use rand::SeedableRng;
@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::NodeClient;
-use crate::report::{ChaosReport, InjectedFault, InterruptedStreamCounts, ProbedEndpoint};
+use crate::report::{ChaosReport, EndpointProbeStats, InjectedFault, InterruptedStreamCounts};
 
 /// Interval between the test requests sent to one endpoint. A few hundred requests per second are enough to hit
 /// restarts that take milliseconds, without saturating the machine.
@@ -40,7 +40,7 @@ pub(crate) struct ChaosPlan {
     /// Names of the actors and inference engines to inject faults into; empty means all leaf actors.
     pub actors: Vec<String>,
     /// Fault kinds to choose from.
-    pub kinds: Vec<Fault>,
+    pub kinds: Vec<InjectableFault>,
     /// Seed for the random choice of actors and fault kinds.
     pub seed: u64,
 }
@@ -170,9 +170,9 @@ async fn probe_endpoint(
     body: Option<Value>,
     client: NodeClient,
     cancel: CancellationToken,
-) -> ProbedEndpoint {
+) -> EndpointProbeStats {
     let method = if body.is_some() { Method::POST } else { Method::GET };
-    let mut probe = ProbedEndpoint::new(name);
+    let mut probe = EndpointProbeStats::new(name);
     while !cancel.is_cancelled() {
         let asked = Instant::now();
         let answer = client.send(method.clone(), path, body.as_ref(), PROBE_TIMEOUT).await;
@@ -195,12 +195,12 @@ async fn probe_endpoint(
 async fn probe_streams(
     client: NodeClient,
     cancel: CancellationToken,
-) -> (ProbedEndpoint, InterruptedStreamCounts) {
+) -> (EndpointProbeStats, InterruptedStreamCounts) {
     let (mut probe, mut counts) =
-        (ProbedEndpoint::new("inference/stream"), InterruptedStreamCounts::default());
+        (EndpointProbeStats::new("inference/stream"), InterruptedStreamCounts::default());
     while !cancel.is_cancelled() {
         let (asked, mut text) = (Instant::now(), String::new());
-        let failure = match stream_test_answer(&client, &mut text).await {
+        let failure = match stream_probe_answer(&client, &mut text).await {
             Ok(answer) if answer["envelope"]["payload"]["text"] != text => {
                 Some("wrong text".to_owned())
             }
@@ -220,7 +220,7 @@ async fn probe_streams(
 }
 
 /// Streams an answer into `text`. Returns the final response, or the error code.
-async fn stream_test_answer(client: &NodeClient, text: &mut String) -> Result<Value, String> {
+async fn stream_probe_answer(client: &NodeClient, text: &mut String) -> Result<Value, String> {
     let body =
         json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
     let keep = |piece: &str| {
@@ -264,7 +264,7 @@ async fn inject_faults(
                 else {
                     continue;
                 };
-                if let Some(incarnation) = fail_actor(client, name, *kind).await? {
+                if let Some(incarnation) = inject_actor_fault(client, name, *kind).await? {
                     busy.push((*name).clone());
                     let (client, name, kind) = (client.clone(), (*name).clone(), *kind);
                     recovering.spawn(wait_for_recovery(client, name, kind, incarnation, Instant::now()));
@@ -278,7 +278,11 @@ async fn inject_faults(
 
 /// Injects one fault into an actor. Returns the incarnation (start count) that was hit, or `None` if the actor was not
 /// running or was busy.
-async fn fail_actor(client: &NodeClient, name: &str, kind: Fault) -> Result<Option<u64>, CliError> {
+async fn inject_actor_fault(
+    client: &NodeClient,
+    name: &str,
+    kind: InjectableFault,
+) -> Result<Option<u64>, CliError> {
     let Ok(tree) = client.get(&["actors"]).await else { return Ok(None) };
     let Some(leaf) = collect_leaf_actors(&tree).remove(name).filter(|leaf| leaf.is_running) else {
         return Ok(None);
@@ -297,7 +301,7 @@ async fn fail_actor(client: &NodeClient, name: &str, kind: Fault) -> Result<Opti
 async fn wait_for_recovery(
     client: NodeClient,
     actor: String,
-    kind: Fault,
+    kind: InjectableFault,
     incarnation: u64,
     injected_at: Instant,
 ) -> InjectedFault {
@@ -325,7 +329,7 @@ mod tests {
             duration: Duration::from_secs(60),
             every: Duration::from_millis(every_ms),
             actors: actors.iter().map(|name| name.to_string()).collect(),
-            kinds: vec![Fault::Panic],
+            kinds: vec![InjectableFault::Panic],
             seed: 1,
         }
     }

@@ -46,7 +46,7 @@ pub(crate) struct NodeClient {
 
 /// Stream of server-sent events from the node.
 #[derive(Debug)]
-pub(super) struct NodeEvents {
+pub(super) struct NodeSseStream {
     response: Response,
     reader: SseParser,
     client: NodeClient,
@@ -54,7 +54,7 @@ pub(super) struct NodeEvents {
 
 /// Stream of chunks from `/v1/chat/completions`.
 #[derive(Debug)]
-pub(super) struct ChatCompletionStream(NodeEvents);
+pub(super) struct ChatCompletionStream(NodeSseStream);
 
 /// WebSocket subscription to the node's events.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ impl NodeClient {
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT);
         if url.scheme() == "https" {
-            http = http.https_only(true).use_preconfigured_tls(trust.config()?);
+            http = http.https_only(true).use_preconfigured_tls(trust.rustls_client_config()?);
         }
         let http = http.build().map_err(|error| CliError::Usage(error.to_string()))?;
         Ok(Self { url, token, token_error, http })
@@ -254,19 +254,19 @@ impl NodeClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or the status is not 200.
-    pub(super) async fn stream(
+    pub(super) async fn post_for_event_stream(
         &self,
         path: &[&str],
         body: &Value,
         start_timeout: Duration,
-    ) -> Result<NodeEvents, CliError> {
+    ) -> Result<NodeSseStream, CliError> {
         self.open_event_stream(self.url(path, &[]), body, start_timeout).await
     }
 
     /// Streams a completion of `messages` from `/v1/chat/completions`.
     ///
     /// # Errors
-    /// Same as [`stream`](Self::stream).
+    /// Same as [`post_for_event_stream`](Self::post_for_event_stream).
     pub(super) async fn chat(
         &self,
         model: &str,
@@ -320,7 +320,7 @@ impl NodeClient {
         url: Url,
         body: &Value,
         response_timeout: Duration,
-    ) -> Result<NodeEvents, CliError> {
+    ) -> Result<NodeSseStream, CliError> {
         let request = self.build_request(Method::POST, url, Some(body));
         let Ok(response) = tokio::time::timeout(response_timeout, self.execute(request)).await
         else {
@@ -335,7 +335,11 @@ impl NodeClient {
             let NodeResponse { status, body } = refusal.map_err(|_| silent())??;
             return Err(CliError::Refused { status, body });
         }
-        Ok(NodeEvents { response, reader: SseParser::new(EVENT_BYTES_MAX), client: self.clone() })
+        Ok(NodeSseStream {
+            response,
+            reader: SseParser::new(EVENT_BYTES_MAX),
+            client: self.clone(),
+        })
     }
 
     /// Returns the credential to give to another program for inference, or `"none"`.
@@ -361,7 +365,7 @@ impl NodeClient {
     }
 
     fn transport_error(&self, error: &reqwest::Error) -> CliError {
-        if let Some(reason) = trust::certificate_error(error) {
+        if let Some(reason) = trust::describe_certificate_error(error) {
             return CliError::Untrusted { url: self.base_url(), reason };
         }
         let mut reason = "connection closed".to_owned();
@@ -381,7 +385,7 @@ impl NodeClient {
     }
 }
 
-impl NodeEvents {
+impl NodeSseStream {
     /// Returns the next event, or `None` at the end of the stream.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use bizra_domain::fault::Fault;
+use bizra_domain::fault::InjectableFault;
 use bizra_proof::json;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
@@ -84,8 +84,12 @@ async fn dispatch(
             )
             .await
         }
-        Command::Usage { days } => ledger::run_usage(days, &target.client()?, output).await,
-        Command::Pool(command) => ledger::run_pool(command, &target.client()?, output).await,
+        Command::Usage { days } => {
+            ledger::print_usage_report(days, &target.client()?, output).await
+        }
+        Command::Pool(command) => {
+            ledger::run_pool_command(command, &target.client()?, output).await
+        }
         Command::Status => {
             let status = target.client()?.get(&["status"]).await?;
             output.print(&status, show::format_key_value_lines)
@@ -127,7 +131,7 @@ async fn dispatch(
             federation::set_member_blocked(&node, false, &target.client()?, output).await
         }
         Command::Forgive { node } => {
-            federation::forgive_member(&node, &target.client()?, output).await
+            federation::restore_member_trust(&node, &target.client()?, output).await
         }
         Command::Rename { name } => {
             let renamed =
@@ -168,14 +172,18 @@ impl CommandOutputStreams<'_> {
         answer: &Value,
         show: impl Fn(&Value) -> String,
     ) -> Result<u8, CliError> {
-        let text = if self.is_json { printable::format_json(answer, true) } else { show(answer) };
+        let text = if self.is_json {
+            printable::format_terminal_safe_json(answer, true)
+        } else {
+            show(answer)
+        };
         self.out.write_all(text.as_bytes())?;
         self.out.flush()?;
         Ok(0)
     }
 
     /// Prints a JSON result and returns exit code 0 if its boolean field `key` is `true`, otherwise 1.
-    pub(super) fn print_with_exit_code(
+    pub(super) fn print_with_exit_code_from_field(
         &mut self,
         answer: &Value,
         key: &str,
@@ -227,7 +235,7 @@ async fn run_envelope_command(
         }
         EnvelopeCommand::Export(args) => envelope::export(args, &target.client()?, output).await,
         EnvelopeCommand::Erase { ids, key, all } => {
-            let body = json_object([
+            let body = json_object_omitting_none([
                 ("ids", (!ids.is_empty()).then(|| ids.into())),
                 ("key", key.map(Value::from)),
                 ("all", all.then_some(true.into())),
@@ -311,7 +319,9 @@ async fn run_gates(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let (content, snr, ihsan, content_type, profile, sources) = match command {
-        GatesCommand::Redact { file } => return redact(&read_text(&file)?, target, say),
+        GatesCommand::Redact { file } => {
+            return print_with_secrets_redacted(&read_text(&file)?, target, say);
+        }
         GatesCommand::Check { content, snr, ihsan, content_type, profile, sources } => {
             (content, snr, ihsan, content_type, profile, sources)
         }
@@ -319,7 +329,7 @@ async fn run_gates(
     // The `check` profile rejects content without an Ihsan score.
     let profile = profile.or(ihsan.is_none().then(|| "inference-output".to_owned()));
     let sources = sources.iter().map(|path| read_text(path)).collect::<Result<Vec<_>, _>>()?;
-    let body = json_object([
+    let body = json_object_omitting_none([
         ("content", Some(json!(text_or_stdin(content)?))),
         ("snr_score", snr.map(Value::from)),
         ("ihsan_score", ihsan.map(Value::from)),
@@ -328,12 +338,12 @@ async fn run_gates(
         ("sources", (!sources.is_empty()).then(|| json!(sources))),
     ]);
     let checked = target.client()?.post(&["pci", "gates", "check"], &body).await?;
-    say.print_with_exit_code(&checked, "passed", show::format_gate_results)
+    say.print_with_exit_code_from_field(&checked, "passed", show::format_gate_results)
 }
 
 /// Prints `text` with secrets replaced by placeholders. The placeholders differ from those of a running node, which
 /// derives them from a secret key.
-fn redact(
+fn print_with_secrets_redacted(
     text: &str,
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
@@ -347,7 +357,7 @@ fn redact(
         .map_err(|error| CliError::Usage(error.to_string()))?;
     let (redacted, counts) = (placeholders.redact(text), placeholders.counts_by_kind());
     output.print(&json!({ "text": redacted, "redacted": counts }), |_| {
-        bizra_terminal::printable::escape_text(&redacted).to_string()
+        bizra_terminal::printable::escape_multiline_text(&redacted).to_string()
     })?;
     if !output.is_json {
         let counts: Vec<_> = counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
@@ -366,7 +376,12 @@ async fn run_chaos(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = target.client()?;
-    let all_but_freeze = vec![Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill];
+    let all_but_freeze = vec![
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ];
     // 32 bits vary enough between runs and are easy to retype.
     let fresh_seed = u64::from(getrandom::u32().unwrap_or_default());
     let plan = ChaosPlan {
@@ -382,7 +397,9 @@ async fn run_chaos(
 }
 
 /// Builds a JSON object, omitting fields that are `None`.
-pub(super) fn json_object<const N: usize>(members: [(&str, Option<Value>); N]) -> Value {
+pub(super) fn json_object_omitting_none<const N: usize>(
+    members: [(&str, Option<Value>); N],
+) -> Value {
     let present = members.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     Value::Object(present.collect::<Map<String, Value>>())
 }
@@ -427,7 +444,7 @@ mod tests {
 
     #[test]
     fn absent_fields_are_omitted() {
-        let body = json_object([("a", Some(json!(1))), ("b", None)]);
+        let body = json_object_omitting_none([("a", Some(json!(1))), ("b", None)]);
         assert_eq!(body, json!({ "a": 1 }));
     }
 }

@@ -30,7 +30,7 @@ pub(crate) fn validate_and_print(
             if is_json {
                 let digest = digest.to_hex();
                 let valid = json!({"valid": true, "version": version, "digest": digest});
-                write!(out, "{}", printable::format_json(&valid, true))?;
+                write!(out, "{}", printable::format_terminal_safe_json(&valid, true))?;
             } else {
                 writeln!(out, "valid: version {version}, digest {digest}")?;
             }
@@ -39,9 +39,9 @@ pub(crate) fn validate_and_print(
         Err(error) => {
             if is_json {
                 let invalid = json!({ "valid": false, "error": error });
-                write!(out, "{}", printable::format_json(&invalid, true))?;
+                write!(out, "{}", printable::format_terminal_safe_json(&invalid, true))?;
             } else {
-                writeln!(out, "invalid: {}", printable::escape_text(&error))?;
+                writeln!(out, "invalid: {}", printable::escape_multiline_text(&error))?;
             }
             Ok(1)
         }

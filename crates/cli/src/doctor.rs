@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use bizra_backends::models::ModelStore;
-use bizra_config::{Config, ConfigFlags};
+use bizra_config::{CliConfigOverrides, Config};
 use bizra_domain::hardware::{
     LargestRunnableModel, LimitingResource, MachineResources, MemoryStats,
     estimate_model_memory_bytes, largest_runnable_model,
@@ -108,7 +108,7 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     if args.network {
         let status = target.client()?.get(&["federation", "status"]).await?;
-        let findings = network::diagnose(&status);
+        let findings = network::diagnose_federation_network(&status);
         let failed = findings.iter().filter(|finding| finding.state == Severity::Fail).count();
         let checks: Vec<Value> = findings.iter().map(DoctorFinding::to_json).collect();
         let answer = json!({ "failed": failed, "checks": checks });
@@ -117,8 +117,9 @@ pub(super) async fn run(
     }
     let machine = machine::detect_resources();
     let mut findings = checks::check_hardware(&machine);
-    let flags = ConfigFlags { data_dir: target.data_dir.clone(), ..ConfigFlags::default() };
-    let env = bizra_terminal::args::environment();
+    let flags =
+        CliConfigOverrides { data_dir: target.data_dir.clone(), ..CliConfigOverrides::default() };
+    let env = bizra_terminal::args::env_vars_lossy();
     let mut advice = Value::Null;
     match Config::load(args.config.as_deref(), env, &flags) {
         Err(error) => {
@@ -135,9 +136,9 @@ pub(super) async fn run(
             findings.extend(found);
             findings.push(checks::check_open_file_limit(&config, pid));
             findings.push(models::check_embedding_model(&config.embedding).await);
-            let servers = servers::probe_all(&config.inference).await;
+            let servers = servers::probe_model_servers(&config.inference).await;
             findings.extend(servers.iter().map(servers::ProbedModelServer::to_finding));
-            let is_served = servers::has_local_models(&servers);
+            let is_served = servers::has_local_tier_models(&servers);
             findings.push(models::check_engine(&config));
             findings.push(check_sandbox(&config));
             findings.extend(models::check_edge_models(
@@ -148,7 +149,7 @@ pub(super) async fn run(
             ));
             findings.push(models::check_max_model_size(&machine));
             advice = models::tier_recommendation_json(&machine, is_served);
-            let memory = ModelStore::from_config(&config).available_memory();
+            let memory = ModelStore::from_config(&config).detect_model_memory_budget();
             findings.extend(models::recommend_model(&config, &machine, memory));
             findings.push(models::recommend_tier(&machine, is_served, memory.gpu_bytes));
         }

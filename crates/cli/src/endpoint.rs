@@ -8,7 +8,7 @@ use bizra_backends::openai::OpenAiServer;
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::check::{
-    AnswerEvidence, CheckVerdict, ClaimedAnswer, REFUSAL_LOG_RATIO,
+    ClaimedAnswer, ModelCheckEvidence, ModelCheckVerdict, REFUSAL_LOG_RATIO,
 };
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
@@ -23,7 +23,7 @@ use serde_json::json;
 
 use crate::commands::{CommandOutputStreams, read_text};
 use crate::envelope::{CANNOT_CHECK, INVALID, VALID};
-use crate::replay::{describe_evidence, new_checker, resolve_model};
+use crate::replay::{describe_evidence, new_checker, resolve_model_arg_to_path};
 use crate::target::NodeConnectionOptions;
 
 /// Number of requests that are sent at once.
@@ -88,7 +88,7 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let config = target.config()?;
-    let source = ModelSource::Path(resolve_model(&config, &args.model));
+    let source = ModelSource::Path(resolve_model_arg_to_path(&config, &args.model));
     let (mut checker, header) = new_checker(source, &config)
         .map_err(|reason| CliError::Usage(format!("--model {}: {reason}", args.model.display())))?;
     let failed = |error: ServerError| CliError::Usage(format!("{} {error}", args.url));
@@ -100,7 +100,7 @@ pub(super) async fn run(
     };
     let server = OpenAiServer::new(&args.url, ServerTimeouts::default(), &options)
         .map_err(failed)?
-        .with_pinned_samplers();
+        .with_fixed_sampler_chain();
     // Listing the models also detects llama.cpp.
     let name = match (args.name, server.models().await) {
         (Some(name), _) => name,
@@ -165,15 +165,15 @@ pub(super) async fn run(
         {
             let began = Instant::now();
             let checked = Box::pin(checker.check(request, &answer, Timestamp::now())).await;
-            let (verdict, detail) = match checked
-                .as_ref()
-                .map(|it| (it.verdict(), describe_evidence(it)))
-            {
-                Ok((CheckVerdict::Accepted, detail)) => ("accepted", detail),
-                Ok((CheckVerdict::Refused, detail)) => ("not accepted", detail),
-                Ok((CheckVerdict::CannotCheck(reason), _)) => ("cannot check", reason.to_owned()),
-                Err(reason) => ("cannot check", reason.clone()),
-            };
+            let (verdict, detail) =
+                match checked.as_ref().map(|it| (it.verdict(), describe_evidence(it))) {
+                    Ok((ModelCheckVerdict::Accepted, detail)) => ("accepted", detail),
+                    Ok((ModelCheckVerdict::Refused, detail)) => ("not accepted", detail),
+                    Ok((ModelCheckVerdict::CannotCheck(reason), _)) => {
+                        ("cannot check", reason.to_owned())
+                    }
+                    Err(reason) => ("cannot check", reason.clone()),
+                };
             if !output.is_json {
                 writeln!(
                     output.out,
@@ -191,19 +191,22 @@ pub(super) async fn run(
             }));
         }
     }
-    let (code, verdict) = server_verdict(&weighed, answers.len());
-    let total: f64 = weighed.iter().map(AnswerEvidence::weight).sum();
+    let (code, verdict) = exit_code_and_verdict_from_evidence(&weighed, answers.len());
+    let total: f64 = weighed.iter().map(ModelCheckEvidence::weight).sum();
     let report = json!({ "accepted": code == VALID, "verdict": verdict, "log_likelihood_ratio": total, "answers": answers });
     output.print(&report, |_| format!("{verdict}\n"))?;
     Ok(code)
 }
 
 /// Sums the evidence of the answers that could be checked, out of `requested`.
-fn server_verdict(weighed: &[AnswerEvidence], requested: usize) -> (u8, &'static str) {
+fn exit_code_and_verdict_from_evidence(
+    weighed: &[ModelCheckEvidence],
+    requested: usize,
+) -> (u8, &'static str) {
     let refused = weighed.iter().filter(|it| it.weight() >= REFUSAL_LOG_RATIO).count();
     // Fitting answers must not outweigh those of a server that cheats now and then.
     let has_many_refused = refused as f64 > REFUSED_SHARE_MAX * weighed.len() as f64;
-    match weighed.iter().map(AnswerEvidence::weight).sum::<f64>() {
+    match weighed.iter().map(ModelCheckEvidence::weight).sum::<f64>() {
         total if total >= REFUSAL_LOG_RATIO || has_many_refused && refused > 1 => (
             INVALID,
             "not accepted: the server does not run this model file with the requested parameters",
@@ -247,17 +250,17 @@ async fn request_answer(
 
 #[cfg(test)]
 mod tests {
-    use bizra_domain::inference::check::Discrepancy;
+    use bizra_domain::inference::check::GenerationDiscrepancy;
 
     use super::*;
 
     #[test]
     fn fitting_tokens_do_not_hide_injected_ones() {
-        let honest = AnswerEvidence {
+        let honest = ModelCheckEvidence {
             tokens: 64,
             impossible_tokens: 0,
             log_likelihood_ratio: -30.0,
-            discrepancy: Discrepancy::Weights,
+            discrepancy: GenerationDiscrepancy::Weights,
             is_complete: true,
             has_same_prompt: true,
             has_ambiguous_tokens: false,
@@ -267,7 +270,11 @@ mod tests {
         {
             let mut answers = vec![honest; of];
             answers[..injected].iter_mut().for_each(|it| it.impossible_tokens = 1);
-            assert_eq!(server_verdict(&answers, of).0, code, "{injected} of {of}");
+            assert_eq!(
+                exit_code_and_verdict_from_evidence(&answers, of).0,
+                code,
+                "{injected} of {of}"
+            );
         }
     }
 }

@@ -2,10 +2,10 @@
 
 use bizra_backends::models::engine::{AvailableEngineInfo, list_engines};
 use bizra_backends::models::tuning::tune_speculative_decoding;
-use bizra_config::{Config, Engine};
+use bizra_config::{Config, EngineSelection};
 use bizra_domain::engine_build::LlamaCppBuild;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{format_size, install_engine};
+use bizra_terminal::fetch::{format_size, install_llama_cpp_with_progress};
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::{Value, json};
@@ -51,11 +51,17 @@ pub(super) async fn run(
             let engines: Vec<Value> = list_engines(&config).iter().map(to_json).collect();
             output.print(&json!({ "engines": engines }), format_engines)
         }
-        EngineCommand::Tune { model } => run_tune(model.as_deref(), &config, output).await,
+        EngineCommand::Tune { model } => {
+            run_speculative_decoding_tuning(model.as_deref(), &config, output).await
+        }
         EngineCommand::Install { build } => {
-            let engine = install_engine(&config, build, output.is_json, output.errors).await?;
+            let engine =
+                install_llama_cpp_with_progress(&config, build, output.is_json, output.errors)
+                    .await?;
             let edge = &config.inference.edge;
-            if !output.is_json && (edge.llama_server.is_some() || edge.engine == Engine::BuiltIn) {
+            if !output.is_json
+                && (edge.llama_server.is_some() || edge.engine == EngineSelection::BuiltIn)
+            {
                 writeln!(
                     output.errors,
                     "This engine is not used while inference.edge.llama_server or inference.edge.engine selects another one."
@@ -66,7 +72,7 @@ pub(super) async fn run(
     }
 }
 
-async fn run_tune(
+async fn run_speculative_decoding_tuning(
     name: Option<&str>,
     config: &Config,
     output: &mut CommandOutputStreams<'_>,

@@ -5,21 +5,23 @@ use std::path::Path;
 
 use bizra_domain::chain::quorum;
 use bizra_proof::answer::{AnswerPayload, REFUSAL};
-use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle, verify_conversation};
+use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle, verify_conversation_chain};
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::verify::extract_envelope;
-use bizra_proof::envelope::{VerifiedEnvelope, VerifyOptions, VerifyReport, verify_document};
+use bizra_proof::envelope::{
+    VerifiedEnvelope, VerifyOptions, VerifyReport, verify_and_extract_bundle,
+};
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::PublicKey;
 use bizra_proof::json::to_canonical_bytes;
 use bizra_proof::reject::RejectCode;
-use bizra_proof::tlog::{InclusionProof, LogKey, ProofError, Witness, envelope_entry_hash};
+use bizra_proof::tlog::{InclusionProof, LogVerifierKey, ProofError, Witness, envelope_entry_hash};
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
-use crate::args::{ExportArgs, QuestionArgs};
+use crate::args::{EnvelopeExportArgs, OriginalPromptArgs};
 use crate::chain;
 use crate::client::NodeClient;
 use crate::commands::{CommandOutputStreams, open_input, read_text, text_or_stdin};
@@ -79,7 +81,7 @@ pub(crate) struct InclusionProofInputs {
     /// Inclusion proof in the C2SP tlog-proof text format; `None` means the bundle's.
     proof: Option<String>,
     /// Verifier key of the log; `None` means the envelope's signer.
-    key: Option<LogKey>,
+    key: Option<LogVerifierKey>,
     /// Public keys of every validator set that the federation has had. If not empty, a quorum of one set must have
     /// cosigned the log checkpoint.
     witnesses: Vec<Vec<PublicKey>>,
@@ -151,7 +153,10 @@ impl InclusionProofInputs {
                 return Ok(place);
             }
             let has_signed = |key: &PublicKey| {
-                signed.note.lines().any(|line| Witness(*key).has_signed(&checkpoint, line))
+                signed
+                    .note
+                    .lines()
+                    .any(|line| Witness(*key).is_valid_cosignature(&checkpoint, line))
             };
             let counts = self
                 .witnesses
@@ -181,8 +186,8 @@ impl InclusionProofInputs {
 ///
 /// # Errors
 /// Fails if `text` has another format.
-pub(super) fn parse_log_key(text: &str) -> Result<LogKey, CliError> {
-    LogKey::from_text(text)
+pub(super) fn parse_log_key(text: &str) -> Result<LogVerifierKey, CliError> {
+    LogVerifierKey::from_text(text)
         .map_err(|_| CliError::Usage("--log-key must be a key as served at /log/key".into()))
 }
 
@@ -203,7 +208,7 @@ pub(crate) fn verify(
 ) -> io::Result<u8> {
     let bytes = match read_envelope_bytes(input) {
         Ok(bytes) => bytes,
-        Err(error) => return write_read_error(out, is_json, &error),
+        Err(error) => return report_unreadable_input(out, is_json, &error),
     };
     let turns = serde_json::from_slice::<Vec<&RawValue>>(&bytes).ok().filter(|it| !it.is_empty());
     let documents = turns
@@ -212,7 +217,7 @@ pub(crate) fn verify(
     let (mut report, mut verified) = (VerifyReport::default(), Vec::new());
     for (number, document) in (1..).zip(documents) {
         let valid;
-        (report, valid) = verify_one(document, now_ms, expectations);
+        (report, valid) = verify_envelope_or_bundle(document, now_ms, expectations);
         let Some(valid) = valid else {
             report.error = report
                 .error
@@ -222,7 +227,7 @@ pub(crate) fn verify(
         verified.push(valid);
     }
     if turns.is_some() && report.is_valid() {
-        match verify_conversation(&verified) {
+        match verify_conversation_chain(&verified) {
             Ok(()) => report.record_pass(
                 "conversation",
                 Some(format!("turns 1 to {} without a gap; later turns may exist", verified.len())),
@@ -231,29 +236,31 @@ pub(crate) fn verify(
         }
     }
     if is_json {
-        write!(out, "{}", printable::format_json(&report.to_json(), true))?;
+        write!(out, "{}", printable::format_terminal_safe_json(&report.to_json(), true))?;
     } else {
         for (_, bundle) in verified.iter().filter(|_| report.is_valid()) {
-            write_answer(out, bundle)?;
+            write_question_and_answer(out, bundle)?;
         }
-        write_report(out, &report)?;
+        write_verify_report(out, &report)?;
     }
     Ok(if report.is_valid() { VALID } else { INVALID })
 }
 
 /// Options for verifying a saved file, which may be old and may hold a long question.
-pub(super) fn saved_file_options() -> VerifyOptions {
+pub(super) fn verify_options_for_saved_file() -> VerifyOptions {
     VerifyOptions { requires_fresh: false, bytes_max: BUNDLE_BYTES_MAX, ..VerifyOptions::default() }
 }
 
-fn verify_one(
+fn verify_envelope_or_bundle(
     bytes: &[u8],
     now_ms: i64,
     expectations: &EnvelopeVerifyOptions,
 ) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
-    let options =
-        VerifyOptions { requires_fresh: expectations.requires_fresh, ..saved_file_options() };
-    let (mut report, verified) = verify_document(bytes, now_ms, &options);
+    let options = VerifyOptions {
+        requires_fresh: expectations.requires_fresh,
+        ..verify_options_for_saved_file()
+    };
+    let (mut report, verified) = verify_and_extract_bundle(bytes, now_ms, &options);
     let Some((envelope, bundle)) = verified else { return (report, None) };
     match expectations.signer {
         Some(wanted) if envelope.public_key.node_id() != wanted => {
@@ -270,7 +277,7 @@ fn verify_one(
 }
 
 /// Writes the question and the answer of a verified bundle, and what the node says about them.
-fn write_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
+fn write_question_and_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
     // The bar keeps a text from imitating the lines of the report.
     let mut quote = |label: &str, text: &str| {
@@ -347,7 +354,7 @@ fn read_json_file(flag: &str, file: &Path) -> Result<Value, CliError> {
         .map_err(|error| CliError::Usage(format!("{flag}: {error}")))
 }
 
-impl QuestionArgs {
+impl OriginalPromptArgs {
     /// Returns the request body that the arguments stand for; null if there are none.
     pub(super) fn into_request_body(self) -> Result<Value, CliError> {
         match (self.request, self.prompt) {
@@ -362,11 +369,11 @@ impl QuestionArgs {
 
 /// Runs `bizra envelope export`. The output is meant for a file, so it is JSON even without `--json`.
 pub(super) async fn export(
-    args: ExportArgs,
+    args: EnvelopeExportArgs,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let ExportArgs { id, question, response, conversation, dsse, proof } = args;
+    let EnvelopeExportArgs { id, question, response, conversation, dsse, proof } = args;
     if proof {
         let proof = client.get_bytes(&format!("api/v1/pci/envelope/{id}/proof")).await?;
         let proof = String::from_utf8_lossy(&proof);
@@ -395,7 +402,7 @@ pub(super) async fn export(
         }
         bundle
     };
-    output.print(&exported, |it| printable::format_json(it, true))
+    output.print(&exported, |it| printable::format_terminal_safe_json(it, true))
 }
 
 /// Prints the envelope in `input` without verifying it, and returns the exit code.
@@ -405,14 +412,14 @@ pub(super) async fn export(
 pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) -> io::Result<u8> {
     let bytes = match read_envelope_bytes(input) {
         Ok(bytes) => bytes,
-        Err(error) => return write_read_error(out, is_json, &error),
+        Err(error) => return report_unreadable_input(out, is_json, &error),
     };
     let envelope = match extract_envelope(&bytes) {
         Ok(envelope) => envelope,
         Err((code, error)) => {
             if is_json {
                 let refusal = json!({ "code": code.as_str(), "error": error });
-                write!(out, "{}", printable::format_json(&refusal, true))?;
+                write!(out, "{}", printable::format_terminal_safe_json(&refusal, true))?;
             } else {
                 write_rejection(out, "invalid", Some(code), &error)?;
             }
@@ -421,7 +428,7 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
     };
     if is_json {
         let shown = json!({ "verified": false, "envelope": envelope });
-        write!(out, "{}", printable::format_json(&shown, true))?;
+        write!(out, "{}", printable::format_terminal_safe_json(&shown, true))?;
     } else {
         write_envelope(out, &envelope)?;
     }
@@ -445,18 +452,22 @@ pub(super) fn read_envelope_bytes(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn write_read_error(out: &mut dyn Write, is_json: bool, error: &io::Error) -> io::Result<u8> {
+fn report_unreadable_input(
+    out: &mut dyn Write,
+    is_json: bool,
+    error: &io::Error,
+) -> io::Result<u8> {
     if is_json {
         let unreadable =
             json!({ "error": format!("failed to read input: {error}"), "code": "FILE" });
-        write!(out, "{}", printable::format_json(&unreadable, true))?;
+        write!(out, "{}", printable::format_terminal_safe_json(&unreadable, true))?;
     } else {
         writeln!(out, "failed to read input: {error}")?;
     }
     Ok(UNREADABLE)
 }
 
-fn write_report(out: &mut dyn Write, report: &VerifyReport) -> io::Result<()> {
+fn write_verify_report(out: &mut dyn Write, report: &VerifyReport) -> io::Result<()> {
     for check in &report.checks {
         let verdict = if check.passed { "ok" } else { "FAILED" };
         write!(out, "{:<13} {verdict}", check.check)?;
@@ -520,7 +531,7 @@ fn write_envelope(out: &mut dyn Write, envelope: &Value) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use bizra_fixtures::{NOW_MS, envelope, seal};
+    use bizra_fixtures::{NOW_MS, sample_envelope_draft, seal_with_test_key};
 
     use super::*;
 
@@ -540,7 +551,7 @@ mod tests {
 
     #[test]
     fn a_valid_envelope_ends_with_zero_and_a_changed_one_with_its_code() {
-        let sealed = seal(envelope(json!({ "text": "hi" })));
+        let sealed = seal_with_test_key(sample_envelope_draft(json!({ "text": "hi" })));
         let (code, text) = run(&sealed.to_bytes(), NOW_MS, false);
         assert_eq!(code, VALID);
         assert!(text.contains("signature     ok") && text.ends_with("valid\n"), "{text}");
@@ -554,8 +565,10 @@ mod tests {
 
     #[test]
     fn an_old_envelope_is_valid_unless_it_was_changed_or_must_be_fresh() {
-        let (bytes, next_day) =
-            (seal(envelope(json!({ "text": "hi" }))).to_bytes(), NOW_MS + 90_000_000);
+        let (bytes, next_day) = (
+            seal_with_test_key(sample_envelope_draft(json!({ "text": "hi" }))).to_bytes(),
+            NOW_MS + 90_000_000,
+        );
         let (code, text) = run(&bytes, next_day, false);
         assert!(code == VALID && text.ends_with("\nvalid, made 1 day ago\n"), "{text}");
         let changed = String::from_utf8_lossy(&bytes).replace("\"hi\"", "\"ho\"");
@@ -590,7 +603,8 @@ mod tests {
 
     #[test]
     fn inspecting_shows_the_fields_and_claims_nothing() {
-        let sealed = seal(envelope(json!({ "text": "\u{1b}[2J\u{202e}" })));
+        let sealed =
+            seal_with_test_key(sample_envelope_draft(json!({ "text": "\u{1b}[2J\u{202e}" })));
         let (code, text) = show(&sealed.to_bytes(), false);
         assert_eq!(code, VALID);
         assert!(

@@ -46,7 +46,7 @@ pub(super) async fn run(
             query.extend(after.map(|after| ("after", after)));
             let page =
                 target.client()?.get_with_query(&["federation", "proposals"], &query).await?;
-            say.print(&page, show_proposals)
+            say.print(&page, format_proposal_table)
         }
         FederationCommand::Proposal { id, verify: false } => {
             let record = target.client()?.get(&["federation", "proposals", &id]).await?;
@@ -61,9 +61,9 @@ pub(super) async fn run(
                 verdict["reason"] =
                     json!("the node returned a different proposal than the requested one");
             }
-            say.print_with_exit_code(&verdict, "valid", show::format_key_value_lines)
+            say.print_with_exit_code_from_field(&verdict, "valid", show::format_key_value_lines)
         }
-        FederationCommand::Verify { file } => say.print_with_exit_code(
+        FederationCommand::Verify { file } => say.print_with_exit_code_from_field(
             &verify_consensus_decision(&read_json(&file)?),
             "valid",
             show::format_key_value_lines,
@@ -191,7 +191,7 @@ pub(super) async fn set_member_blocked(
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let node_id = find_member(node, client).await?;
+    let node_id = fetch_member_node_id(node, client).await?;
     let path = ["federation", "peers", &node_id, "block"];
     let (peer, state) = match is_blocked {
         true => (client.post(&path, &json!({})).await?, "blocked on this node"),
@@ -201,18 +201,21 @@ pub(super) async fn set_member_blocked(
 }
 
 /// Restores trust in a federation member whose answers failed verification.
-pub(super) async fn forgive_member(
+pub(super) async fn restore_member_trust(
     node: &str,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let node_id = find_member(node, client).await?;
+    let node_id = fetch_member_node_id(node, client).await?;
     let forgiven = client.post(&["federation", "peers", &node_id, "forgive"], &json!({})).await?;
     output.print(&forgiven, |forgiven| format!("{} is trusted again.\n", peer_label(forgiven)))
 }
 
 /// Resolves a member's name or node id prefix to its node id.
-pub(super) async fn find_member(node: &str, client: &NodeClient) -> Result<String, CliError> {
+pub(super) async fn fetch_member_node_id(
+    node: &str,
+    client: &NodeClient,
+) -> Result<String, CliError> {
     resolve_node_id(node, &client.get(&["federation", "peers"]).await?["peers"])
 }
 
@@ -307,13 +310,14 @@ pub(super) fn format_peer_table(response: &Value) -> String {
         ["NAME", "STATE", "RTT MS", "TRUST", "MODELS", "ROLE", "INVITED BY", "NODE ID", "NOTE"];
     let keys =
         ["name", "state", "rtt_ms", "score", "models", "role", "invited_by", "node_id", "note"];
-    show::json_table(&response["peers"], &header, &keys)
+    show::format_json_array_as_table(&response["peers"], &header, &keys)
 }
 
-fn show_proposals(answer: &Value) -> String {
+fn format_proposal_table(answer: &Value) -> String {
     let header = ["PROPOSED", "STATUS", "HEIGHT", "PATTERN", "ID"];
     let keys = ["proposed_at", "status", "height", "pattern_id", "proposal_id"];
-    show::json_table(&answer["proposals"], &header, &keys) + &show::next_page_hint(answer)
+    show::format_json_array_as_table(&answer["proposals"], &header, &keys)
+        + &show::next_page_hint(answer)
 }
 
 #[cfg(test)]
@@ -350,7 +354,7 @@ mod tests {
     #[test]
     fn lists_are_shown_in_lines() {
         let page = json!({ "proposals": [committed().summary_json()], "next": "prop_1" });
-        let text = show_proposals(&page);
+        let text = format_proposal_table(&page);
         assert!(
             text.contains("committed") && text.ends_with("for more: --after prop_1\n"),
             "{text}"

@@ -1,6 +1,6 @@
 //! `bizra findings` and `bizra why`: alerts and failure timelines from the node's anomaly detection.
 
-use bizra_hunter::Finding;
+use bizra_hunter::AnomalyAlert;
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
@@ -48,7 +48,7 @@ pub(super) async fn run(
         return output.print(&finding, |_| format!("Finding {id} is silenced for {hours} h.\n"));
     }
     let mut list = client.get(&["findings"]).await?;
-    let mut findings: Vec<Finding> = serde_json::from_value(list["findings"].clone())
+    let mut findings: Vec<AnomalyAlert> = serde_json::from_value(list["findings"].clone())
         .map_err(|it| client.protocol_error(it.to_string()))?;
     let count = findings.len();
     findings.retain(|it| args.all || it.resolved_ms.is_none() && it.silenced.is_none());
@@ -82,7 +82,7 @@ pub(super) async fn run(
     })
 }
 
-fn finding_rows(finding: &Finding, url: &str) -> Vec<Vec<String>> {
+fn finding_rows(finding: &AnomalyAlert, url: &str) -> Vec<Vec<String>> {
     let most = finding.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
     let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
     let bars: String = finding.evidence.iter().filter_map(|it| bar(it.value)).collect();

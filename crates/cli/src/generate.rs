@@ -11,7 +11,7 @@ use rustix::fs::Access;
 use serde_json::{Value, json};
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, json_object, text_or_stdin};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none, text_or_stdin};
 use crate::federation::serving_peer_name;
 use crate::show;
 
@@ -95,7 +95,7 @@ pub(super) async fn run(
             CliError::Usage(format!("--out: cannot write to {}: {error}", folder.display()))
         })?;
     }
-    let body = json_object([
+    let body = json_object_omitting_none([
         ("prompt", Some(json!(text_or_stdin(args.prompt.join(" "))?))),
         ("system", args.system.map(Value::from)),
         ("preferences_of", args.preferences_of.map(Value::from)),
@@ -149,7 +149,10 @@ pub(super) async fn run(
         if let (true, Some(fields)) = (args.no_question, saved.as_object_mut()) {
             fields.remove("salt");
         }
-        private_file::write_new(&out, printable::format_json(&saved, true).as_bytes())?;
+        private_file::write_new(
+            &out,
+            printable::format_terminal_safe_json(&saved, true).as_bytes(),
+        )?;
     }
     if say.is_json {
         return say.print(&answer, |_| String::new());
@@ -167,7 +170,7 @@ async fn print_stream(
 ) -> Result<Value, CliError> {
     let mut is_line_open = false;
     let print = |piece: &str| {
-        write!(output.out, "{}", printable::escape_text(piece))?;
+        write!(output.out, "{}", printable::escape_multiline_text(piece))?;
         is_line_open = !piece.ends_with('\n') && (is_line_open || !piece.is_empty());
         output.out.flush()
     };
@@ -186,7 +189,8 @@ pub(super) async fn stream_generation(
     start_timeout: Duration,
     mut on_text: impl FnMut(&str) -> std::io::Result<()>,
 ) -> Result<Value, CliError> {
-    let mut events = client.stream(&["inference", "generate"], body, start_timeout).await?;
+    let mut events =
+        client.post_for_event_stream(&["inference", "generate"], body, start_timeout).await?;
     while let Some(event) = events.next().await? {
         let data: Value = serde_json::from_str(&event.data)
             .map_err(|_| stream_error("stream event is not valid JSON"))?;

@@ -18,9 +18,9 @@ use serde_json::{Map, Value, json};
 
 use crate::args::{IdentityCommand, KeystoreCommand};
 use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::commands::{CommandOutputStreams, json_object, open_input, text_or_stdin};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none, open_input, text_or_stdin};
 use crate::show;
-use crate::target::running_node;
+use crate::target::running_node_address;
 
 /// Maximum size of a file of key rotation records, in bytes; enough for all records of a full keystore.
 const RECORDS_BYTES_MAX: u64 = 256 << 10;
@@ -51,14 +51,15 @@ pub(super) async fn run_identity_command(
                 "public_key": public_key,
             });
             let verified = target.client()?.post(&["identity", "verify"], &body).await?;
-            output.print_with_exit_code(&verified, "valid", show::format_key_value_lines)
+            output.print_with_exit_code_from_field(&verified, "valid", show::format_key_value_lines)
         }
         IdentityCommand::List => {
             let listed = match choose_keystore_access(target, false).await? {
                 SigningKeyAccess::Node(node) => node.get("identity").await?,
                 SigningKeyAccess::Directory(directory) => {
                     let all = directory.unlock_keystore()?.read_identities()?;
-                    let all = all.iter().map(|identity| to_json_with_rotation(&identity.info));
+                    let all =
+                        all.iter().map(|identity| identity_json_with_key_rotation(&identity.info));
                     json!({ "identities": all.collect::<Vec<_>>() })
                 }
             };
@@ -67,14 +68,14 @@ pub(super) async fn run_identity_command(
         IdentityCommand::Generate { label, idle } => {
             let made = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
-                    let body = json_object([
+                    let body = json_object_omitting_none([
                         ("label", label.map(Value::from)),
                         ("activate", Some(json!(!idle))),
                     ]);
                     node.post("generate", &body).await?
                 }
                 SigningKeyAccess::Directory(directory) => {
-                    to_json(&directory.unlock_keystore()?.generate(label, !idle)?).into()
+                    to_json(&directory.unlock_keystore()?.generate_identity(label, !idle)?).into()
                 }
             };
             output.print(&made, show::format_key_value_lines)
@@ -93,7 +94,11 @@ pub(super) async fn run_identity_command(
         IdentityCommand::Rotate { label } => {
             let rotated = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
-                    node.post("rotate", &json_object([("label", label.map(Value::from))])).await?
+                    node.post(
+                        "rotate",
+                        &json_object_omitting_none([("label", label.map(Value::from))]),
+                    )
+                    .await?
                 }
                 SigningKeyAccess::Directory(directory) => {
                     let rotated = directory.unlock_keystore()?.rotate(label, clock::now_ms())?;
@@ -104,7 +109,7 @@ pub(super) async fn run_identity_command(
             };
             output.print(&rotated, show::format_key_rotation)
         }
-        IdentityCommand::VerifyRotation { file } => output.print_with_exit_code(
+        IdentityCommand::VerifyRotation { file } => output.print_with_exit_code_from_field(
             &verify_key_rotation_file(&file)?,
             "valid",
             show::format_rotation_records,
@@ -204,17 +209,17 @@ struct IdentityApiClient {
 impl IdentityApiClient {
     async fn get(self, path: &str) -> Result<Value, CliError> {
         let answer = self.client.get(&[path]).await;
-        answer.map_err(|error| with_lock_context(error, self.lock_error))
+        answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
 
     async fn post(self, path: &str, body: &Value) -> Result<Value, CliError> {
         let answer = self.client.post(&["identity", path], body).await;
-        answer.map_err(|error| with_lock_context(error, self.lock_error))
+        answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
 }
 
 /// Adds the lock error to `error` if the data directory is locked but no node is reachable.
-fn with_lock_context(error: CliError, lock_error: Option<LockError>) -> CliError {
+fn with_data_dir_lock_error(error: CliError, lock_error: Option<LockError>) -> CliError {
     match (error, lock_error) {
         (CliError::Unreachable { url, .. }, Some(lock)) => {
             CliError::LockedAndUnreachable { lock, url }
@@ -267,7 +272,7 @@ async fn choose_keystore_access(
     let is_named = sources.source_of("node.data_dir") != ValueSource::Default;
     let data_dir = &config.node.data_dir;
     let mut lock = None;
-    if running_node(data_dir)?.is_some() {
+    if running_node_address(data_dir)?.is_some() {
         return Ok(SigningKeyAccess::Node(IdentityApiClient {
             client: target.client()?,
             lock_error: None,
@@ -309,7 +314,7 @@ fn to_json(info: &IdentityInfo) -> Map<String, Value> {
     members.map(|(member, value)| (member.to_owned(), value)).into_iter().collect()
 }
 
-fn to_json_with_rotation(info: &IdentityInfo) -> Value {
+fn identity_json_with_key_rotation(info: &IdentityInfo) -> Value {
     let mut told = to_json(info);
     let record = info.rotation.as_ref().map_or(Value::Null, |record| record.to_json());
     told.insert("rotation".to_owned(), record);

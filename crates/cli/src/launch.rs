@@ -47,7 +47,7 @@ enum CodingAgent {
 }
 
 /// Node connection settings for a coding agent.
-struct LaunchSettings<'a> {
+struct CodingAgentConnectionSettings<'a> {
     /// Base URL, without a trailing slash.
     url: &'a str,
     token: &'a str,
@@ -91,9 +91,9 @@ pub(super) async fn run(
     }
     let url = client.base_url();
     let token = client.inference_credential().await;
-    let endpoint = LaunchSettings { url: &url, token, model: name, context };
+    let endpoint = CodingAgentConnectionSettings { url: &url, token, model: name, context };
     let LaunchCommand { program, variables, defaults, arguments } =
-        launch_command(args.agent, &endpoint);
+        build_coding_agent_command(args.agent, &endpoint);
     let path = find_executable(Path::new(program))
         .ok_or_else(|| CliError::Usage(format!("{program} not found in PATH; install it first")))?;
     let mut command = Command::new(path);
@@ -141,8 +141,11 @@ fn reserved_output_tokens(context_tokens: u64) -> u64 {
     (context_tokens / 8).min(32_000)
 }
 
-fn launch_command(agent: CodingAgent, launch_settings: &LaunchSettings<'_>) -> LaunchCommand {
-    let LaunchSettings { url, token, model, context } = *launch_settings;
+fn build_coding_agent_command(
+    agent: CodingAgent,
+    launch_settings: &CodingAgentConnectionSettings<'_>,
+) -> LaunchCommand {
+    let CodingAgentConnectionSettings { url, token, model, context } = *launch_settings;
     let own = |text: &str| text.to_owned();
     match agent {
         CodingAgent::Claude => {
@@ -236,13 +239,13 @@ mod tests {
     #[test]
     fn every_agent_is_told_address_token_and_model() {
         for agent in CodingAgent::value_variants() {
-            let endpoint = LaunchSettings {
+            let endpoint = CodingAgentConnectionSettings {
                 url: "http://node:1",
                 token: "secret",
                 model: "m \"q\"",
                 context: Some(99_000),
             };
-            let told = launch_command(*agent, &endpoint);
+            let told = build_coding_agent_command(*agent, &endpoint);
             let variables: String = told
                 .variables
                 .iter()

@@ -9,7 +9,7 @@ use jiff::{Span, Timestamp, civil};
 use serde_json::{Value, json};
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, json_object};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none};
 use crate::federation::resolve_node_id;
 use crate::show;
 
@@ -59,10 +59,10 @@ pub(super) struct KeyLimitsArgs {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     models: Option<Vec<String>>,
     /// Daily quota of input and output tokens, reset at midnight UTC
-    #[arg(long, value_name = "N", value_parser = parse_limit)]
+    #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     tokens_per_day: Option<Value>,
     /// Rate limit in requests per minute; also the burst size
-    #[arg(long, value_name = "N", value_parser = parse_limit)]
+    #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     requests_per_minute: Option<Value>,
     /// Expiry: a duration (30d, 12h), a date (2027-01-31, at 00:00 UTC) or a time (2027-01-31T12:00:00Z)
     #[arg(long, value_name = "TIME", value_parser = parse_expiry)]
@@ -71,7 +71,7 @@ pub(super) struct KeyLimitsArgs {
     #[arg(long, value_name = "NAME")]
     fallback_model: Option<String>,
     /// Scheduling weight in the backend queue, 1 to 10 [default: 1]
-    #[arg(long, value_name = "N", value_parser = parse_limit)]
+    #[arg(long, value_name = "N", value_parser = parse_number_or_none)]
     priority: Option<Value>,
     /// Members that may serve this key's requests: comma-separated names or node ids, all, or none [default: all]
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
@@ -83,7 +83,7 @@ pub(super) struct KeyLimitsArgs {
 
 const NONE: &str = "none";
 
-fn parse_limit(text: &str) -> Result<Value, &'static str> {
+fn parse_number_or_none(text: &str) -> Result<Value, &'static str> {
     if text == NONE {
         Ok(Value::Null)
     } else {
@@ -141,7 +141,7 @@ impl KeyLimitsArgs {
                 )
             }
         };
-        let named = json_object([
+        let named = json_object_omitting_none([
             ("models", self.models.map(|all| all.into_iter().filter(|it| it != NONE).collect())),
             ("tokens_per_day", self.tokens_per_day),
             ("requests_per_minute", self.requests_per_minute),
@@ -278,12 +278,12 @@ fn format_key_table(keys: &Value) -> String {
     }
 }
 
-pub(super) async fn run_usage(
+pub(super) async fn print_usage_report(
     days: u32,
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    say.print_with_exit_code(
+    say.print_with_exit_code_from_field(
         &client.get_with_query(&["usage"], &[("days", days.to_string())]).await?,
         "balanced",
         format_usage_report,
@@ -308,7 +308,7 @@ fn format_usage_report(report: &Value) -> String {
     } else {
         ""
     };
-    show::json_table(&report["usage"], &header, &keys) + warning
+    show::format_json_array_as_table(&report["usage"], &header, &keys) + warning
 }
 
 #[derive(Debug, Subcommand)]
@@ -325,7 +325,7 @@ pub(super) enum PoolCommand {
     },
 }
 
-pub(super) async fn run_pool(
+pub(super) async fn run_pool_command(
     command: PoolCommand,
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
@@ -336,7 +336,9 @@ pub(super) async fn run_pool(
             ["NAME", "GAVE", "TOOK", "TOOK, NOT SIGNED", "NODE ID"],
             ["name", "gave", "took", "unsigned", "node_id"],
         );
-        return say.print(&balance, |it| show::json_table(&it["members"], &header, &keys));
+        return say.print(&balance, |it| {
+            show::format_json_array_as_table(&it["members"], &header, &keys)
+        });
     };
     let members = balance["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let net = |it: &Value| {
@@ -363,7 +365,7 @@ pub(super) async fn run_pool(
     let lines = names.zip(&accounts).zip(yearly_tax_transfers(&accounts));
     let lines = lines.map(|((name, account), change)| json!({ "name": name, "balance": account.0, "change": i64::try_from(change).ok() }));
     say.print(&json!({ "levies": lines.collect::<Value>() }), |it| {
-        show::json_table(
+        show::format_json_array_as_table(
             &it["levies"],
             &["NAME", "BALANCE", "CHANGE"],
             &["name", "balance", "change"],

@@ -45,7 +45,7 @@ use crate::args::BizraArgs;
 use crate::commands::run;
 
 fn main() -> ExitCode {
-    if let Some(code) = bizra_engine::program::run_if_requested(std::env::args_os()) {
+    if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
     }
     let args = match BizraArgs::try_parse() {

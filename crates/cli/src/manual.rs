@@ -82,11 +82,11 @@ pub(super) fn output_man_pages(
         output.out.flush()?;
         return Ok(0);
     };
-    std::fs::create_dir_all(&dir).map_err(|error| write_failed_error(&dir, &error))?;
+    std::fs::create_dir_all(&dir).map_err(|error| man_page_write_error(&dir, &error))?;
     for program in DocumentedBinary::value_variants() {
         let command = program.clap_command();
         clap_mangen::generate_to(command, &dir)
-            .map_err(|error| write_failed_error(&dir, &error))?;
+            .map_err(|error| man_page_write_error(&dir, &error))?;
     }
     Ok(0)
 }
@@ -97,7 +97,7 @@ fn render_page(command: Command) -> io::Result<Vec<u8>> {
     Ok(page)
 }
 
-fn write_failed_error(dir: &std::path::Path, error: &io::Error) -> CliError {
+fn man_page_write_error(dir: &std::path::Path, error: &io::Error) -> CliError {
     CliError::Usage(format!("{}: {error}", dir.display()))
 }
 

@@ -26,7 +26,7 @@ use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::commands::CommandOutputStreams;
 use crate::show;
 use crate::show::format_table;
-use crate::target::running_node;
+use crate::target::running_node_address;
 
 #[derive(Debug, Args)]
 pub(super) struct ModelsArgs {
@@ -41,7 +41,7 @@ pub(super) enum ModelsCommand {
     /// Download or update a model; resumes an interrupted pull
     Pull {
         /// hf.co/OWNER/REPO, optionally with :QUANT; or a name from bizra models list
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_model_name_arg)]
         name: ModelName,
         /// Download from this federation member instead of the model hub
         #[arg(long, value_name = "MEMBER")]
@@ -52,7 +52,7 @@ pub(super) enum ModelsCommand {
         /// GGUF file, first shard, or safetensors directory
         file: PathBuf,
         /// Model name [default: the catalogue name, otherwise the file name]
-        #[arg(long, value_parser = parse_name)]
+        #[arg(long, value_parser = parse_model_name_arg)]
         name: Option<ModelName>,
         /// Link the file instead of copying it; it must not be modified afterwards
         #[arg(long)]
@@ -61,13 +61,13 @@ pub(super) enum ModelsCommand {
     /// Verify the checksums of installed models; exit code 1 if one is damaged or missing
     Verify {
         /// Verify only this model
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_model_name_arg)]
         name: Option<ModelName>,
     },
     /// Remove a model or its partial download
     Rm {
         /// Model name
-        #[arg(value_parser = parse_name)]
+        #[arg(value_parser = parse_model_name_arg)]
         name: ModelName,
         /// Remove the model even if it is in use
         #[arg(long)]
@@ -75,7 +75,7 @@ pub(super) enum ModelsCommand {
     },
 }
 
-fn parse_name(text: &str) -> Result<ModelName, String> {
+fn parse_model_name_arg(text: &str) -> Result<ModelName, String> {
     // A bare OWNER/REPO can only be a Hugging Face repository.
     let has_host = text.starts_with("hf.co/") || text.starts_with("huggingface.co/");
     let short = ModelName::parse(&format!("hf.co/{text}")).ok().filter(|_| !has_host);
@@ -105,7 +105,7 @@ pub(super) async fn run(
             // Only the node can reach members, and only this process has the user's HF_TOKEN.
             let has_token =
                 std::env::var_os("HF_TOKEN").is_some() && name.hub_reference().is_some();
-            if running_node(&config.node.data_dir)?.is_some()
+            if running_node_address(&config.node.data_dir)?.is_some()
                 && (from.is_some() || !has_token && has_federation_peers(target).await)
             {
                 return pull_on_node(&name, from, &target.client()?, output).await;
@@ -117,11 +117,11 @@ pub(super) async fn run(
             };
             let installed =
                 pull_with_progress(&plan, &store, &hub, output.is_json, output.errors).await?;
-            show_installed(&config, &installed, output).await
+            print_model_and_offer_llama_cpp(&config, &installed, output).await
         }
         ModelsCommand::Import { file, name, link } => {
             let installed = import(file, name, link, store, catalogue, output).await?;
-            show_installed(&config, &installed, output).await
+            print_model_and_offer_llama_cpp(&config, &installed, output).await
         }
         ModelsCommand::Verify { name } => {
             let stop = StopFlag::default();
@@ -130,7 +130,7 @@ pub(super) async fn run(
             };
             let models = run_with_progress("verify", output, work).await?;
             let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
-            output.print_with_exit_code(
+            output.print_with_exit_code_from_field(
                 &json!({ "ok": ok, "models": models }),
                 "ok",
                 format_model_integrity_report,
@@ -151,7 +151,7 @@ async fn has_federation_peers(target: &NodeConnectionOptions) -> bool {
     peers["peers"].as_array().is_some_and(|peers| !peers.is_empty())
 }
 
-async fn show_installed(
+async fn print_model_and_offer_llama_cpp(
     config: &Config,
     installed: &InstalledModel,
     output: &mut CommandOutputStreams<'_>,
@@ -179,7 +179,7 @@ async fn run_models_command_via_api(
         ModelsCommand::Verify { name } => {
             let body = name.map_or(json!({}), |name| json!({ "name": name }));
             let found = client.post(&["models", "verify"], &body).await?;
-            say.print_with_exit_code(&found, "ok", format_model_integrity_report)
+            say.print_with_exit_code_from_field(&found, "ok", format_model_integrity_report)
         }
         ModelsCommand::Rm { name, force } => {
             let body = json!({ "name": name, "force": force });

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, json_object, read_json, text_or_stdin};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none, read_json, text_or_stdin};
 use crate::show;
 
 /// Maximum characters of a pattern's content in a table.
@@ -142,7 +142,7 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     match command {
         PatternsCommand::Learn { content, tags, source } => {
-            let body = json_object([
+            let body = json_object_omitting_none([
                 ("content", Some(json!(text_or_stdin(content)?))),
                 ("tags", Some(json!(tags))),
                 ("source", source.map(Value::from)),
@@ -150,7 +150,7 @@ pub(super) async fn run(
             output.print(&client.post(&["patterns"], &body).await?, show::format_key_value_lines)
         }
         PatternsCommand::Recall { query, limit, min_similarity, tags, source, elevated } => {
-            let body = json_object([
+            let body = json_object_omitting_none([
                 ("query", Some(json!(text_or_stdin(query)?))),
                 ("limit", Some(json!(limit))),
                 ("min_similarity", min_similarity.map(Value::from)),
@@ -183,7 +183,9 @@ pub(super) async fn run(
             let body = json!({ "positive": verdict.is_positive() });
             let signed = client.post(&["patterns", &id, "feedback", "sign"], &body).await?;
             // Always JSON, because the output is the input of `feedback --signed`.
-            output.print(&signed, |signed| bizra_terminal::printable::format_json(signed, true))
+            output.print(&signed, |signed| {
+                bizra_terminal::printable::format_terminal_safe_json(signed, true)
+            })
         }
         PatternsCommand::Elevate { id } => {
             let elevated = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
@@ -212,7 +214,7 @@ fn pattern_table(response: &Value, header: &[&str], keys: &[&str]) -> String {
             item["content"] = json!(cut);
         }
     }
-    show::json_table(&items, header, keys)
+    show::format_json_array_as_table(&items, header, keys)
 }
 
 fn format_search_results(response: &Value) -> String {
@@ -232,7 +234,7 @@ fn format_pattern_page(answer: &Value) -> String {
 
 fn format_feedback_response(response: &Value) -> String {
     let pattern = &response["pattern"];
-    show::format_key_value_lines(&json_object([
+    show::format_key_value_lines(&json_object_omitting_none([
         ("id", Some(pattern["id"].clone())),
         ("counted", Some(response["counted"].clone())),
         ("confidence", Some(pattern["confidence"].clone())),
@@ -244,7 +246,7 @@ fn format_feedback_response(response: &Value) -> String {
 
 fn format_elevation_result(answer: &Value) -> String {
     let proposal = &answer["proposal"];
-    show::format_key_value_lines(&json_object([
+    show::format_key_value_lines(&json_object_omitting_none([
         ("id", Some(answer["id"].clone())),
         ("is_elevated", Some(answer["is_elevated"].clone())),
         ("proposal_id", Some(proposal["proposal_id"].clone())),

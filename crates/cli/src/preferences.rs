@@ -8,7 +8,7 @@ use clap::builder::PossibleValuesParser;
 use serde_json::{Value, json};
 
 use crate::client::NodeConnectionOptions;
-use crate::commands::{CommandOutputStreams, json_object};
+use crate::commands::{CommandOutputStreams, json_object_omitting_none};
 use crate::show;
 
 #[derive(Debug, Subcommand)]
@@ -75,7 +75,7 @@ pub(super) async fn run_preferences_command(
     let client = target.client()?;
     match command {
         PreferencesCommand::Observe { subject, kind, value, key } => {
-            let body = json_object([
+            let body = json_object_omitting_none([
                 ("subject", Some(json!(subject))),
                 ("type", Some(json!(kind))),
                 ("key", key.map(Value::from)),
@@ -86,7 +86,7 @@ pub(super) async fn run_preferences_command(
         }
         PreferencesCommand::List { subject: Some(subject), .. } => {
             let known = client.get(&["preferences", "of", &subject]).await?;
-            output.print(&known, show_preferences)
+            output.print(&known, format_preference_table)
         }
         PreferencesCommand::List { subject: None, limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
@@ -95,7 +95,7 @@ pub(super) async fn run_preferences_command(
             output.print(&page, format_preference_subjects)
         }
         PreferencesCommand::Forget { subject, kind, key } => {
-            let body = json_object([
+            let body = json_object_omitting_none([
                 ("subject", Some(json!(subject))),
                 ("type", kind.map(Value::from)),
                 ("key", key.map(Value::from)),
@@ -116,17 +116,20 @@ pub(super) async fn run_preferences_command(
 }
 
 fn format_system_prompt(answer: &Value) -> String {
-    answer["system"].as_str().map(|it| printable::escape_text(it) + "\n").unwrap_or_default()
+    answer["system"]
+        .as_str()
+        .map(|it| printable::escape_multiline_text(it) + "\n")
+        .unwrap_or_default()
 }
 
-fn show_preferences(response: &Value) -> String {
+fn format_preference_table(response: &Value) -> String {
     let header = ["TYPE", "KEY", "VALUE", "CONFIDENCE", "OBSERVED", "ACTIVE", "LAST"];
     let keys = ["type", "key", "value", "confidence", "observations", "active", "observed_at"];
-    show::json_table(&response["preferences"], &header, &keys)
+    show::format_json_array_as_table(&response["preferences"], &header, &keys)
 }
 
 fn format_preference_subjects(response: &Value) -> String {
-    let shown = show::json_table(
+    let shown = show::format_json_array_as_table(
         &response["subjects"],
         &["SUBJECT", "VALUES", "ACTIVE"],
         &["subject", "values", "active"],

@@ -8,23 +8,23 @@ use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::checker::AnswerChecker;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
 use bizra_backends::edge::process::{EngineProcess, generate_text};
-use bizra_config::{Config, EdgeConfig, Engine};
+use bizra_config::{Config, EdgeConfig, EngineSelection};
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{
-    AnswerEvidence, CheckVerdict, ClaimedAnswer, Discrepancy, REFUSAL_LOG_RATIO,
+    ClaimedAnswer, GenerationDiscrepancy, ModelCheckEvidence, ModelCheckVerdict, REFUSAL_LOG_RATIO,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
-use bizra_domain::inference::recorded::first_difference;
+use bizra_domain::inference::recorded::first_differing_byte_offset;
 use bizra_domain::inference::{GenerationResult, InferenceRequest, Tier};
 use bizra_engine::build_id;
 use bizra_engine::demo::DEMO;
-use bizra_engine::model::{ModelSource, compute_blake3_digest, compute_model_digest};
-use bizra_engine::peek::{ModelHeaderInfo, inspect_bytes};
+use bizra_engine::model::{ModelSource, compute_legacy_model_digest, compute_model_digest};
+use bizra_engine::peek::{ModelHeaderInfo, inspect_in_memory_gguf};
 use bizra_engine::program::inspect_model_headers;
 use bizra_os::program::find_sibling_binary;
 use bizra_proof::answer::{AnswerPayload, INFERENCE};
 use bizra_proof::bundle::Bundle;
-use bizra_proof::envelope::verify_document;
+use bizra_proof::envelope::verify_and_extract_bundle;
 use bizra_proof::question::Question;
 use bizra_terminal::args::PARSE_REQUEST_ARGUMENT;
 use bizra_terminal::error::CliError;
@@ -35,7 +35,9 @@ use serde_json::{Value, json};
 
 use crate::args::ReplayArgs;
 use crate::commands::{CommandOutputStreams, open_input};
-use crate::envelope::{CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, saved_file_options};
+use crate::envelope::{
+    CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, verify_options_for_saved_file,
+};
 use crate::target::NodeConnectionOptions;
 
 /// Way of testing an answer against its model.
@@ -56,7 +58,7 @@ enum AnswerTestFailure {
     CannotCheck(String),
 }
 
-fn cannot_check(reason: impl ToString) -> AnswerTestFailure {
+fn inconclusive_failure(reason: impl ToString) -> AnswerTestFailure {
     AnswerTestFailure::CannotCheck(reason.to_string())
 }
 
@@ -66,7 +68,7 @@ struct AnswerTest {
     config: Config,
     /// Steps passed so far, with their details.
     passed: Vec<(&'static str, String)>,
-    evidence: Option<AnswerEvidence>,
+    evidence: Option<ModelCheckEvidence>,
 }
 
 /// Verifies the envelope in the given file, tests its answer against the model, and returns the exit code.
@@ -89,35 +91,38 @@ pub(super) async fn run(
     let body = args.question.into_request_body()?;
     let mut test =
         AnswerTest { method, config: target.config()?, passed: Vec::new(), evidence: None };
-    let outcome =
-        match verify_document(&bytes, Timestamp::now().as_millisecond(), &saved_file_options()) {
-            (report, None) => {
-                Err(AnswerTestFailure::Refuted("envelope", report.error.unwrap_or_default()))
+    let outcome = match verify_and_extract_bundle(
+        &bytes,
+        Timestamp::now().as_millisecond(),
+        &verify_options_for_saved_file(),
+    ) {
+        (report, None) => {
+            Err(AnswerTestFailure::Refuted("envelope", report.error.unwrap_or_default()))
+        }
+        (_, Some((envelope, bundle))) => {
+            test.passed.push(("envelope", "valid".to_owned()));
+            if let Some(count @ 2..) = document["choices"].as_array().map(Vec::len) {
+                test.passed.push(("choices", format!("only the first of {count} is tested")));
             }
-            (_, Some((envelope, bundle))) => {
-                test.passed.push(("envelope", "valid".to_owned()));
-                if let Some(count @ 2..) = document["choices"].as_array().map(Vec::len) {
-                    test.passed.push(("choices", format!("only the first of {count} is tested")));
+            let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
+            let lacks_salt = bundle.salt.is_none() && payload.is_ok_and(|it| it.is_salted());
+            let questions = match (&bundle.question, body) {
+                // No question would help; the test reports that.
+                _ if lacks_salt => Vec::new(),
+                (Some(question), Value::Null) => vec![question.clone()],
+                (None, Value::Null) => {
+                    return Err(CliError::Usage(
+                        "the file does not have the question; pass --prompt or --request"
+                            .to_owned(),
+                    ));
                 }
-                let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
-                let lacks_salt = bundle.salt.is_none() && payload.is_ok_and(|it| it.is_salted());
-                let questions = match (&bundle.question, body) {
-                    // No question would help; the test reports that.
-                    _ if lacks_salt => Vec::new(),
-                    (Some(question), Value::Null) => vec![question.clone()],
-                    (None, Value::Null) => {
-                        return Err(CliError::Usage(
-                            "the file does not have the question; pass --prompt or --request"
-                                .to_owned(),
-                        ));
-                    }
-                    (_, body) => parse_request_body(&body, &document)?,
-                };
-                // Some chat templates include the current date.
-                let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
-                test.run(&bundle, &questions, args.model, made).await
-            }
-        };
+                (_, body) => parse_request_body(&body, &document)?,
+            };
+            // Some chat templates include the current date.
+            let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
+            test.run(&bundle, &questions, args.model, made).await
+        }
+    };
     let verb = if method == AnswerTestMethod::Check { "accepted" } else { "reproduced" };
     let (code, verdict, failed) = match &outcome {
         Ok(()) => (VALID, verb.to_owned(), None),
@@ -185,12 +190,13 @@ impl AnswerTest {
         made: Timestamp,
     ) -> Result<(), AnswerTestFailure> {
         let payload =
-            AnswerPayload::from_value(&bundle.envelope["payload"]).map_err(cannot_check)?;
+            AnswerPayload::from_value(&bundle.envelope["payload"]).map_err(inconclusive_failure)?;
         if let Some(reason) = self.unsupported_reason(&payload, bundle, questions) {
-            return Err(cannot_check(reason));
+            return Err(inconclusive_failure(reason));
         }
-        let requests =
-            questions.iter().map(|it| InferenceRequest::from_record(&payload, it, bundle.salt));
+        let requests = questions
+            .iter()
+            .map(|it| InferenceRequest::from_payload_and_question(&payload, it, bundle.salt));
         let request = requests.flatten().find(|it| it.is_answered_by(&payload));
         let request = request.ok_or_else(|| {
             AnswerTestFailure::Refuted(
@@ -257,18 +263,21 @@ impl AnswerTest {
         let signed = payload
             .model_digest
             .as_deref()
-            .ok_or_else(|| cannot_check("the envelope names no model digest"))?;
+            .ok_or_else(|| inconclusive_failure("the envelope names no model digest"))?;
         let installed = || find_installed_model(&self.config, Path::new(&payload.model));
-        let path = given.as_deref().map(|it| resolve_model(&self.config, it)).or_else(installed);
+        let path = given
+            .as_deref()
+            .map(|it| resolve_model_arg_to_path(&self.config, it))
+            .or_else(installed);
         let source = path.map_or(DEMO, ModelSource::Path);
         let found = match signed.starts_with("blake3:") {
-            true => compute_blake3_digest(&source),
+            true => compute_legacy_model_digest(&source),
             false => compute_model_digest(&source, None).map(|it| it.digest),
         };
         let name = given.as_deref().unwrap_or(Path::new(&payload.model)).display();
-        match found
-            .map_err(|error| cannot_check(format!("cannot read the model {name}: {error}")))?
-        {
+        match found.map_err(|error| {
+            inconclusive_failure(format!("cannot read the model {name}: {error}"))
+        })? {
             found if found == signed => self.passed.push(("model", found)),
             found if given.is_some() => {
                 return Err(AnswerTestFailure::Refuted(
@@ -277,7 +286,7 @@ impl AnswerTest {
                 ));
             }
             _ => {
-                return Err(cannot_check(format!(
+                return Err(inconclusive_failure(format!(
                     "the model {} ({signed}) is not installed; pass its file with --model",
                     payload.model
                 )));
@@ -293,16 +302,16 @@ impl AnswerTest {
         answer: &ClaimedAnswer,
         made: Timestamp,
     ) -> Result<(), AnswerTestFailure> {
-        let (mut checker, _) = new_checker(source, &self.config).map_err(cannot_check)?;
+        let (mut checker, _) = new_checker(source, &self.config).map_err(inconclusive_failure)?;
         let evidence =
-            Box::pin(checker.check(request, answer, made)).await.map_err(cannot_check)?;
+            Box::pin(checker.check(request, answer, made)).await.map_err(inconclusive_failure)?;
         self.evidence = Some(evidence);
         match evidence.verdict() {
-            CheckVerdict::Accepted => self.passed.push(("text", describe_evidence(&evidence))),
-            CheckVerdict::Refused => {
+            ModelCheckVerdict::Accepted => self.passed.push(("text", describe_evidence(&evidence))),
+            ModelCheckVerdict::Refused => {
                 return Err(AnswerTestFailure::Refuted("text", describe_evidence(&evidence)));
             }
-            CheckVerdict::CannotCheck(reason) => return Err(cannot_check(reason)),
+            ModelCheckVerdict::CannotCheck(reason) => return Err(inconclusive_failure(reason)),
         }
         Ok(())
     }
@@ -315,12 +324,14 @@ impl AnswerTest {
         made: Timestamp,
     ) -> Result<(), AnswerTestFailure> {
         if !request.is_deterministic() {
-            return Err(cannot_check(
+            return Err(inconclusive_failure(
                 "the answer was sampled without a seed that this version can replay; use bizra envelope check",
             ));
         }
         let theirs = payload.engine.as_deref();
-        let engine = start_engine(theirs, source, &self.config).await.map_err(cannot_check)?;
+        let engine = start_recorded_engine(theirs, source, &self.config)
+            .await
+            .map_err(inconclusive_failure)?;
         // A different build may round differently and so pick a different token. The text may still match.
         let ours = engine.build_id();
         self.passed.push((
@@ -331,14 +342,17 @@ impl AnswerTest {
                 None => format!("build not recorded; running {ours}"),
             },
         ));
-        let text =
-            regenerate_parts(&*engine, request, payload, made).await.map_err(cannot_check)?;
-        let Some(at) = first_difference(&text, payload.text.as_deref().unwrap_or_default()) else {
+        let text = regenerate_answer_across_failovers(&*engine, request, payload, made)
+            .await
+            .map_err(inconclusive_failure)?;
+        let Some(at) =
+            first_differing_byte_offset(&text, payload.text.as_deref().unwrap_or_default())
+        else {
             self.passed.push(("text", format!("the same {} bytes", text.len())));
             return Ok(());
         };
         let caveat = match theirs {
-            Some(engine) if !build_id::is_built_in(engine) => {
+            Some(engine) if !build_id::is_built_in_engine_id(engine) => {
                 "; llama.cpp may choose between nearly tied tokens differently when other requests \
                  run or ran beside this one, so this proves nothing"
             }
@@ -350,8 +364,8 @@ impl AnswerTest {
 }
 
 /// Describes the evidence on an answer in one line.
-pub(super) fn describe_evidence(evidence: &AnswerEvidence) -> String {
-    let AnswerEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
+pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
+    let ModelCheckEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
         *evidence;
     let odds = match log_likelihood_ratio.abs() / std::f64::consts::LN_10 {
         digits @ ..6.0 => format!("{:.0}", 10_f64.powf(digits)),
@@ -359,9 +373,9 @@ pub(super) fn describe_evidence(evidence: &AnswerEvidence) -> String {
     };
     let favored = match discrepancy {
         _ if log_likelihood_ratio <= 0.0 => "this model and these parameters",
-        Discrepancy::Weights => "another model or quantization",
-        Discrepancy::Temperature => "another temperature",
-        Discrepancy::Seed => "another seed or model",
+        GenerationDiscrepancy::Weights => "another model or quantization",
+        GenerationDiscrepancy::Temperature => "another temperature",
+        GenerationDiscrepancy::Seed => "another seed or model",
     };
     match impossible_tokens {
         0 if (-1.0..REFUSAL_LOG_RATIO).contains(&log_likelihood_ratio) => {
@@ -392,18 +406,18 @@ pub(super) fn new_checker(
             .pop()
             .unwrap_or_else(|| Err(String::new()))?,
         ModelSource::Embedded { name, bytes, .. } => {
-            inspect_bytes(bytes, name).map_err(|error| error.to_string())?
+            inspect_in_memory_gguf(bytes, name).map_err(|error| error.to_string())?
         }
     };
     // llama.cpp may check what it is not configured to generate.
-    let edge = EdgeConfig { engine: Engine::Auto, ..config.inference.edge.clone() };
+    let edge = EdgeConfig { engine: EngineSelection::Auto, ..config.inference.edge.clone() };
     let llama = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
     Ok((AnswerChecker::new(source, header.clone(), llama), header))
 }
 
 /// Regenerates a signed answer. An answer that failed over between backends has several parts: each is regenerated from
 /// the recorded text before it, up to the first part that differs.
-async fn regenerate_parts(
+async fn regenerate_answer_across_failovers(
     engine: &dyn EngineProcess,
     request: &InferenceRequest,
     payload: &AnswerPayload,
@@ -431,19 +445,19 @@ fn find_installed_model(config: &Config, name: &Path) -> Option<PathBuf> {
 }
 
 /// Returns the path that a `--model` argument stands for: a file, or else the name of an installed model.
-pub(super) fn resolve_model(config: &Config, model: &Path) -> PathBuf {
+pub(super) fn resolve_model_arg_to_path(config: &Config, model: &Path) -> PathBuf {
     find_installed_model(config, model)
         .filter(|_| !model.exists())
         .unwrap_or_else(|| model.to_owned())
 }
 
 /// Starts the kind of engine that has the `recorded` id, since engines differ numerically.
-async fn start_engine(
+async fn start_recorded_engine(
     recorded: Option<&str>,
     source: &ModelSource,
     config: &Config,
 ) -> Result<Box<dyn EngineProcess>, String> {
-    let Some(theirs) = recorded.filter(|engine| !build_id::is_built_in(engine)) else {
+    let Some(theirs) = recorded.filter(|engine| !build_id::is_built_in_engine_id(engine)) else {
         let engine = BuiltInEngine::start_standalone(source).await;
         return Ok(Box::new(engine.map_err(|error| error.to_string())?));
     };
@@ -452,7 +466,7 @@ async fn start_engine(
             "the answer was generated by the engine {theirs}, which needs a model file; pass it with --model"
         ));
     };
-    let edge = EdgeConfig { engine: Engine::LlamaServer, ..config.inference.edge.clone() };
+    let edge = EdgeConfig { engine: EngineSelection::LlamaServer, ..config.inference.edge.clone() };
     let settings = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
     let settings = settings.ok_or_else(|| {
         format!("the answer was generated by engine {theirs}, which is not installed")

@@ -10,7 +10,7 @@ use crate::show::format_table;
 
 /// Latencies and failures of one endpoint that was probed throughout the run.
 #[derive(Clone, Debug)]
-pub(crate) struct ProbedEndpoint {
+pub(crate) struct EndpointProbeStats {
     /// Endpoint name.
     pub name: &'static str,
     /// Latency of each request.
@@ -19,7 +19,7 @@ pub(crate) struct ProbedEndpoint {
     failures: BTreeMap<String, u64>,
 }
 
-impl ProbedEndpoint {
+impl EndpointProbeStats {
     /// Creates empty latency and failure statistics for the endpoint `name`.
     pub(crate) fn new(name: &'static str) -> Self {
         Self { name, latencies: Vec::new(), failures: BTreeMap::new() }
@@ -66,7 +66,7 @@ pub(crate) struct ChaosReport {
     /// Duration of the fault injection run.
     pub elapsed: Duration,
     /// Results for each probed endpoint.
-    pub probes: Vec<ProbedEndpoint>,
+    pub probes: Vec<EndpointProbeStats>,
     /// Counts of streamed answers that faults interrupted, and of those that resumed.
     pub streams: InterruptedStreamCounts,
     /// Injected faults.
@@ -149,7 +149,7 @@ impl ChaosReport {
             let reasons = probe.failures.iter().map(|(reason, count)| format!("{reason} {count}"));
             let mut row = vec![probe.name.to_owned()];
             row.extend([probe.latencies.len().to_string(), probe.failure_count().to_string()]);
-            row.extend(latency_cells(&probe.latencies));
+            row.extend(format_latency_quantile_cells(&probe.latencies));
             row.push(reasons.collect::<Vec<_>>().join(", "));
             probes.push(row);
         }
@@ -158,7 +158,7 @@ impl ChaosReport {
         for summary in self.fault_summaries() {
             let mut row = vec![summary.actor.to_owned(), summary.kind.to_owned()];
             row.extend([summary.faults.to_string(), summary.times.len().to_string()]);
-            row.extend(latency_cells(&summary.times));
+            row.extend(format_latency_quantile_cells(&summary.times));
             faults.push(row);
         }
         let mut text = format!("{}\n{}\n", format_table(&probes), format_table(&faults));
@@ -202,7 +202,7 @@ fn latency_quantiles_json(times: &[Duration]) -> Value {
     json!({ "p50": p50, "p99": p99, "max": max })
 }
 
-fn latency_cells(latencies: &[Duration]) -> [String; 3] {
+fn format_latency_quantile_cells(latencies: &[Duration]) -> [String; 3] {
     let cell = |time: Duration| format!("{:.1}ms", time.as_secs_f64() * 1000.0);
     p50_p99_max(latencies).map(|time| time.map(cell).unwrap_or_default())
 }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     fn report(failure: Option<&str>, recovered: Option<Duration>) -> ChaosReport {
-        let mut probe = ProbedEndpoint::new("health");
+        let mut probe = EndpointProbeStats::new("health");
         probe.record_request(ms(3), None);
         probe.record_request(ms(1), failure.map(str::to_owned));
         let fault =

@@ -20,7 +20,7 @@ use tokio::signal::ctrl_c;
 
 use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
-use crate::target::{NodeConnectionOptions, running_node};
+use crate::target::{NodeConnectionOptions, running_node_address};
 
 /// Timeout for node startup, which does not include loading the model.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ pub(super) async fn run(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let data_dir = target.config()?.node.data_dir;
-    let is_there = target.url.is_some() || running_node(&data_dir)?.is_some();
+    let is_there = target.url.is_some() || running_node_address(&data_dir)?.is_some();
     if is_there
         && target.url.is_none()
         && let Some(model) = &args.model
@@ -60,7 +60,7 @@ pub(super) async fn run(
         && is_pullable(&target.config()?, model)?
         && !is_model_served(&target.client()?, model).await
     {
-        resolve_model(model, target, args.yes).await?;
+        find_or_download_model(model, target, args.yes).await?;
     }
     if is_there && let Some(file) = args.model.as_ref().filter(|model| Path::new(model).is_file()) {
         return Err(CliError::Usage(format!(
@@ -114,7 +114,7 @@ pub(super) async fn run(
                 match stream_answer(&client, &model, &messages, &mut text, say).await {
                     Err(error)
                         if error.code() == CONTEXT_LENGTH_EXCEEDED
-                            && drop_oldest_turn(&mut messages) => {}
+                            && drop_oldest_message_pair(&mut messages) => {}
                     answered => return answered,
                 }
             }
@@ -150,7 +150,7 @@ async fn has_only_demo_model(client: &NodeClient) -> bool {
 pub(super) const CONTEXT_LENGTH_EXCEEDED: &str = "context_length_exceeded";
 
 /// Removes the oldest user message and its answer. Returns `false` if only the last user message is left.
-pub(super) fn drop_oldest_turn(messages: &mut Vec<Value>) -> bool {
+pub(super) fn drop_oldest_message_pair(messages: &mut Vec<Value>) -> bool {
     let first = messages.iter().position(|message| message["role"] != "system");
     let Some(first) = first.filter(|first| first + 2 < messages.len()) else { return false };
     messages.drain(first..first + 2);
@@ -171,7 +171,7 @@ async fn stream_answer(
         is_cut |= chunk["choices"][0]["finish_reason"] == "length";
         let piece = chunk["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
         text.push_str(piece);
-        write!(say.out, "{}", printable::escape_text(piece))?;
+        write!(say.out, "{}", printable::escape_multiline_text(piece))?;
         say.out.flush()?;
     }
     if is_cut {
@@ -196,7 +196,7 @@ async fn read_line() -> Result<Option<String>, CliError> {
 }
 
 /// Resolves `model` to a file, downloading it first if it is in the catalogue but not installed.
-async fn resolve_model(
+async fn find_or_download_model(
     model: &str,
     target: &NodeConnectionOptions,
     assume_yes: bool,
@@ -220,7 +220,7 @@ impl ChildNode {
         data_dir: &Path,
     ) -> Result<Self, CliError> {
         let model = match &args.model {
-            Some(model) => resolve_model(model, target, args.yes).await?,
+            Some(model) => find_or_download_model(model, target, args.yes).await?,
             None => None,
         };
 
@@ -250,7 +250,7 @@ impl ChildNode {
             if let Some(status) = node.0.try_wait()? {
                 return Err(CliError::Usage(format!("the node exited during startup: {status}")));
             }
-            if matches!(running_node(data_dir), Ok(Some(_))) {
+            if matches!(running_node_address(data_dir), Ok(Some(_))) {
                 return Ok(node);
             }
             tokio::time::sleep(START_POLL_INTERVAL).await;
@@ -289,8 +289,8 @@ mod tests {
         let (system, last) = (message("system", "s"), message("user", "last"));
         let mut messages = vec![system.clone(), message("user", "a"), message("assistant", "b")];
         messages.push(last.clone());
-        assert!(drop_oldest_turn(&mut messages));
+        assert!(drop_oldest_message_pair(&mut messages));
         assert_eq!(messages, [system, last]);
-        assert!(!drop_oldest_turn(&mut messages));
+        assert!(!drop_oldest_message_pair(&mut messages));
     }
 }

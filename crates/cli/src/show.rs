@@ -85,7 +85,7 @@ fn push_actor_rows(actors: &Value, depth: usize, rows: &mut Vec<Vec<String>>) {
 
 /// Formats a constitution (gate policy): its thresholds, its rules, and the gates enabled for each kind of content.
 pub(crate) fn format_constitution(answer: &Value) -> String {
-    let mut text = format_key_value_lines(&without_key(answer, "rules"));
+    let mut text = format_key_value_lines(&without_json_field(answer, "rules"));
     let keys = ["id", "target", "metric", "comparator", "threshold", "enforcement"];
     let mut rows =
         vec![["RULE", "OF", "METRIC", "", "", "ENFORCED", "COSTS"].map(str::to_owned).to_vec()];
@@ -110,7 +110,7 @@ pub(crate) fn format_constitution(answer: &Value) -> String {
     text
 }
 
-fn without_key(response: &Value, key: &str) -> Value {
+fn without_json_field(response: &Value, key: &str) -> Value {
     let mut members = response.as_object().cloned().unwrap_or_default();
     members.remove(key);
     Value::Object(members)
@@ -135,7 +135,7 @@ pub(super) fn next_page_hint(response: &Value) -> String {
 }
 
 /// Formats a JSON array as a table with one row per item and one column per key in `keys`.
-pub(super) fn json_table(items: &Value, header: &[&str], keys: &[&str]) -> String {
+pub(super) fn format_json_array_as_table(items: &Value, header: &[&str], keys: &[&str]) -> String {
     let mut rows = vec![header.iter().map(|&name| name.to_owned()).collect::<Vec<_>>()];
     for item in items.as_array().into_iter().flatten() {
         rows.push(keys.iter().map(|key| format_json_for_terminal(&item[*key])).collect());
@@ -207,7 +207,7 @@ pub(crate) fn format_key_rotation(response: &Value) -> String {
     format!(
         "{}{}",
         format_key_value_lines(response),
-        printable::format_json(&response["rotation"], false)
+        printable::format_terminal_safe_json(&response["rotation"], false)
     )
 }
 

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bizra_config::{Config, ConfigFlags, ConfigValueSources};
+use bizra_config::{CliConfigOverrides, Config, ConfigValueSources};
 use bizra_store::address_file::RunningNodeAddress;
 use bizra_store::lock::LockHolder;
 use bizra_store::{address_file, lock, token_file};
@@ -52,8 +52,9 @@ impl NodeConnectionOptions {
     /// # Errors
     /// Fails if the configuration is unreadable or invalid.
     pub(super) fn config_with_sources(&self) -> Result<(Config, ConfigValueSources), CliError> {
-        let flags = ConfigFlags { data_dir: self.data_dir.clone(), ..ConfigFlags::default() };
-        Ok(Config::load_with_sources(None, bizra_terminal::args::environment(), &flags)?)
+        let flags =
+            CliConfigOverrides { data_dir: self.data_dir.clone(), ..CliConfigOverrides::default() };
+        Ok(Config::load_with_sources(None, bizra_terminal::args::env_vars_lossy(), &flags)?)
     }
 
     /// Returns the API token from `--token`, or else from the data directory.
@@ -88,7 +89,7 @@ impl NodeConnectionOptions {
             return Ok(NodeAddress { url: parse_url(url)?, trust: named() });
         }
         let data_dir = self.config()?.node.data_dir;
-        let reached = running_node(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
+        let reached = running_node_address(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
         let trust = reached.certificate.map_or_else(named, TlsTrustPolicy::Pinned);
         Ok(NodeAddress { url: parse_url(&reached.url)?, trust })
     }
@@ -98,7 +99,9 @@ impl NodeConnectionOptions {
 ///
 /// # Errors
 /// Fails if the lock cannot be inspected, or other users could have written the address file.
-pub(super) fn running_node(data_dir: &Path) -> Result<Option<RunningNodeAddress>, CliError> {
+pub(super) fn running_node_address(
+    data_dir: &Path,
+) -> Result<Option<RunningNodeAddress>, CliError> {
     match lock::read_lock_holder(data_dir)? {
         LockHolder::None => Ok(None),
         LockHolder::Process(pid) => Ok(address_file::read_address_file(data_dir, pid)?),
@@ -166,14 +169,14 @@ mod tests {
     #[test]
     fn an_address_file_without_a_lock_holder_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(running_node(&dir.path().join("absent")).unwrap(), None);
+        assert_eq!(running_node_address(&dir.path().join("absent")).unwrap(), None);
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
         let told = address_file::ListenAddressFileGuard::new(dir.path(), address);
         told.write_url_and_fingerprint(None);
-        assert_eq!(running_node(dir.path()).unwrap(), None, "a node that is gone left it");
+        assert_eq!(running_node_address(dir.path()).unwrap(), None, "a node that is gone left it");
         let _lock = lock::DirLock::acquire(dir.path()).unwrap();
         assert_eq!(
-            running_node(dir.path()).unwrap(),
+            running_node_address(dir.path()).unwrap(),
             Some(RunningNodeAddress::for_current_process(address, None))
         );
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bizra_os::private_file;
 use bizra_proof::tlog::{
-    Hash, LogKey, MerkleTree, SignedCheckpoint, Tile, is_valid_consistency_proof,
+    Hash, LogVerifierKey, MerkleTree, SignedCheckpoint, Tile, is_valid_consistency_proof,
 };
 use bizra_terminal::error::CliError;
 use serde_json::json;
@@ -25,7 +25,7 @@ use crate::show;
 /// written.
 pub(super) async fn check_log_consistency(
     file: &Path,
-    new_key: Option<LogKey>,
+    new_key: Option<LogVerifierKey>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
@@ -40,7 +40,7 @@ pub(super) async fn check_log_consistency(
         (Some(new), _) => new.key,
         (None, Some(kept)) => kept.key,
         (None, None) => {
-            let key = LogKey::from_text(get_text(client, "log/key").await?.trim());
+            let key = LogVerifierKey::from_text(get_text(client, "log/key").await?.trim());
             key.map_err(|error| strange(&error))?.key
         }
     };
@@ -57,7 +57,7 @@ pub(super) async fn check_log_consistency(
         Some(kept) => verify_consistency(client, kept, &now).await?,
         None => true,
     };
-    let log_key = LogKey { log: now.checkpoint.log, key };
+    let log_key = LogVerifierKey { log: now.checkpoint.log, key };
     let is_same_log = kept.as_ref().is_none_or(|it| it.checkpoint.log == now.checkpoint.log);
     let before = kept.as_ref().map(|kept| kept.checkpoint.size);
     let remark = match (is_continued, is_same_log) {
@@ -84,13 +84,13 @@ pub(super) async fn check_log_consistency(
         // Two conflicting signed checkpoints are evidence that third parties can verify.
         "checkpoint": (!is_continued).then_some(now.note),
     });
-    output.print_with_exit_code(&answer, "continued", show::format_key_value_lines)
+    output.print_with_exit_code_from_field(&answer, "continued", show::format_key_value_lines)
 }
 
 /// Parses a checkpoint file: the verifier key, an empty line, and the signed checkpoint.
 fn parse_checkpoint_file(text: &str) -> Result<SignedCheckpoint, String> {
     let (key, note) = text.split_once("\n\n").unwrap_or_default();
-    let key = LogKey::from_text(key).map_err(|error| error.to_string())?;
+    let key = LogVerifierKey::from_text(key).map_err(|error| error.to_string())?;
     SignedCheckpoint::parse_and_verify(note, &key.key).map_err(|error| error.to_string())
 }
 

@@ -118,13 +118,13 @@ struct BackgroundTasks {
     tasks: JoinSet<()>,
     feed: AbortHandle,
     answer: Option<AbortHandle>,
-    updates: mpsc::Receiver<feed::FeedUpdate>,
+    updates: mpsc::Receiver<feed::NodeUpdate>,
     answers: (mpsc::Sender<chat::ChatStreamEvent>, mpsc::Receiver<chat::ChatStreamEvent>),
-    outcomes: (mpsc::Sender<FaultOutcome>, mpsc::Receiver<FaultOutcome>),
+    outcomes: (mpsc::Sender<FaultInjectionOutcome>, mpsc::Receiver<FaultInjectionOutcome>),
 }
 
 /// Actor name and the result of injecting a fault into it.
-type FaultOutcome = (String, Result<Value, CliError>);
+type FaultInjectionOutcome = (String, Result<Value, CliError>);
 
 impl BackgroundTasks {
     fn new(target: NodeConnectionOptions) -> Self {
@@ -140,9 +140,9 @@ impl BackgroundTasks {
     /// faster than the screen redraws.
     async fn apply_updates(&mut self, app: &mut Dashboard) {
         tokio::select! {
-            Some(news) = self.updates.recv() => app.apply_feed_update(news),
-            Some(part) = self.answers.1.recv() => app.chat.apply_reply_event(part),
-            Some((actor, outcome)) = self.outcomes.1.recv() => app.apply_fault_outcome(actor, outcome),
+            Some(news) = self.updates.recv() => app.apply_node_update(news),
+            Some(part) = self.answers.1.recv() => app.chat.apply_stream_event(part),
+            Some((actor, outcome)) = self.outcomes.1.recv() => app.show_fault_injection_outcome(actor, outcome),
             Some(ended) = self.tasks.join_next() => {
                 if let Err(error) = ended && let Ok(panic) = error.try_into_panic() {
                     resume_unwind(panic);
@@ -150,10 +150,10 @@ impl BackgroundTasks {
             }
         }
         while let Ok(news) = self.updates.try_recv() {
-            app.apply_feed_update(news);
+            app.apply_node_update(news);
         }
         while let Ok(part) = self.answers.1.try_recv() {
-            app.chat.apply_reply_event(part);
+            app.chat.apply_stream_event(part);
         }
     }
 

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bizra_store::address_file::fingerprint;
+use bizra_store::address_file::certificate_fingerprint;
 use bizra_terminal::error::CliError;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -37,13 +37,13 @@ impl TlsTrustPolicy {
     ///
     /// # Errors
     /// Fails if no trusted certificate can be loaded.
-    pub(super) fn config(&self) -> Result<ClientConfig, CliError> {
+    pub(super) fn rustls_client_config(&self) -> Result<ClientConfig, CliError> {
         let provider = Arc::new(ring::default_provider());
         let (exact, roots) = match self {
             Self::Pinned(fingerprint) => (vec![fingerprint.clone()], Vec::new()),
             Self::File(path) => {
                 let certificates = read_certificates(path)?;
-                (certificates.iter().map(|it| fingerprint(it)).collect(), certificates)
+                (certificates.iter().map(|it| certificate_fingerprint(it)).collect(), certificates)
             }
             Self::System => (Vec::new(), rustls_native_certs::load_native_certs().certs),
         };
@@ -110,7 +110,7 @@ impl ServerCertVerifier for PinningVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         // The handshake signature, verified below, proves that the node has the private key.
-        if self.pinned.contains(&fingerprint(end_entity)) {
+        if self.pinned.contains(&certificate_fingerprint(end_entity)) {
             return Ok(ServerCertVerified::assertion());
         }
         match &self.authorities {
@@ -151,7 +151,7 @@ impl ServerCertVerifier for PinningVerifier {
 }
 
 /// Returns a description of the rustls certificate error in the source chain of `error`, if there is one.
-pub(super) fn certificate_error(error: &reqwest::Error) -> Option<String> {
+pub(super) fn describe_certificate_error(error: &reqwest::Error) -> Option<String> {
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(inner) = cause {
         // `io::Error::source` skips the wrapped error, so it is unwrapped explicitly.
@@ -186,10 +186,10 @@ mod tests {
             if let Some(text) = text {
                 std::fs::write(&path, text).unwrap();
             }
-            let error = TlsTrustPolicy::File(path.clone()).config().unwrap_err();
+            let error = TlsTrustPolicy::File(path.clone()).rustls_client_config().unwrap_err();
             assert!(error.exit_code() == 2 && error.to_string().contains("ca.pem"), "{error}");
         }
-        let error = TlsTrustPolicy::File(dir.path().to_owned()).config().unwrap_err();
+        let error = TlsTrustPolicy::File(dir.path().to_owned()).rustls_client_config().unwrap_err();
         assert!(error.to_string().contains("is not a file"), "{error}");
     }
 }

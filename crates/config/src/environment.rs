@@ -39,7 +39,7 @@ pub(super) fn overrides_from_env(
         if text.contains(char::REPLACEMENT_CHARACTER) {
             return Err(not_utf8_error(source, key));
         }
-        let value = parse_value(&defaults, &key, text);
+        let value = parse_env_value(&defaults, &key, text);
         overlays.push(ConfigOverride { key, value, source });
         Ok(())
     };
@@ -86,7 +86,7 @@ pub(super) fn overrides_from_env(
             continue;
         }
         match alias {
-            "OLLAMA_HOST" => push(alias, key.to_owned(), &ollama_url(text))?,
+            "OLLAMA_HOST" => push(alias, key.to_owned(), &ollama_host_to_url(text))?,
             "HF_HUB_OFFLINE" => push(alias, key.to_owned(), parse_huggingface_bool(text))?,
             _ => push(alias, key.to_owned(), text)?,
         }
@@ -98,7 +98,7 @@ pub(super) fn overrides_from_env(
 }
 
 /// Parses `text` as the value of `key`: verbatim for string keys, otherwise as TOML.
-fn parse_value(defaults: &Table, key: &str, text: &str) -> Value {
+fn parse_env_value(defaults: &Table, key: &str, text: &str) -> Value {
     let as_text = || Value::String(text.to_owned());
     if matches!(get_dotted_key(defaults, key), Some(Value::String(_))) {
         return as_text();
@@ -108,7 +108,7 @@ fn parse_value(defaults: &Table, key: &str, text: &str) -> Value {
 
 /// Converts `OLLAMA_HOST` to a URL by Ollama's rules: a host, a port or both, with an optional scheme. A wildcard
 /// address becomes loopback.
-fn ollama_url(text: &str) -> String {
+fn ollama_host_to_url(text: &str) -> String {
     let text = text.trim().trim_matches(['"', '\'']).trim_end_matches('/');
     let (scheme, rest, port) = match text.split_once("://") {
         Some(("http", rest)) => ("http", rest, "80"),
@@ -156,7 +156,7 @@ mod tests {
             ("https://box", "https://box:443"),
             (" \"box\" ", "http://box:11434"),
         ] {
-            assert_eq!(ollama_url(text), url, "{text}");
+            assert_eq!(ollama_host_to_url(text), url, "{text}");
         }
     }
 }

@@ -8,11 +8,11 @@
 //! Load a configuration in which a flag overrides an environment variable.
 //!
 //! ```
-//! use bizra_config::{Config, ConfigFlags};
+//! use bizra_config::{Config, CliConfigOverrides};
 //!
 //! let env = [("BIZRA_HTTP__PORT", "4000"), ("BIZRA_LOG__FILTER", "debug")];
 //! let env = env.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned()));
-//! let flags = ConfigFlags { port: Some(5000), data_dir: Some("/nonexistent".into()), ..ConfigFlags::default() };
+//! let flags = CliConfigOverrides { port: Some(5000), data_dir: Some("/nonexistent".into()), ..CliConfigOverrides::default() };
 //!
 //! // The data directory has no `node.toml`, so all other keys keep their defaults.
 //! let config = Config::load(None, env, &flags)?;
@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::ledger::ApiKeyLimits;
-use bizra_proof::envelope::LogRetention;
+use bizra_proof::envelope::EnvelopeRetentionPolicy;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 mod agents;
@@ -52,13 +52,13 @@ pub use agents::{AgentsConfig, McpServerConfig};
 pub use embedding::EmbeddingConfig;
 pub use http::{HttpConfig, RateLimitConfig};
 pub use hunter::HunterConfig;
-pub use load::{ConfigError, ConfigFlags, ConfigValueSources, ValueSource};
-pub use models::{KvCacheType, ModelSettings, ModelsConfig, Secret};
+pub use load::{CliConfigOverrides, ConfigError, ConfigValueSources, ValueSource};
+pub use models::{KvCacheType, ModelSettings, ModelsConfig, RedactedString};
 pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
 pub use redaction::{RedactionConfig, RedactionMode};
 pub use routing::{BreakerConfig, PoolConfig, QueueConfig, RetryConfig};
-pub use servers::{API_KEY_BYTES_MAX, ApiKey, ModelServerConfig, ServerTier};
+pub use servers::{API_KEY_BYTES_MAX, ModelServerApiKey, ModelServerConfig, ServerTier};
 pub use telemetry::{RatioMillionths, TelemetryConfig};
 pub use validate::is_origin;
 pub use ws::WsConfig;
@@ -76,7 +76,7 @@ pub struct Config {
     /// Authentication.
     pub auth: AuthConfig,
     /// Logging.
-    pub log: LogConfig,
+    pub log: LoggingConfig,
     /// Trace export.
     pub telemetry: TelemetryConfig,
     /// Actor supervision and restarts.
@@ -145,14 +145,14 @@ pub enum AuthMode {
 /// Logging settings (`[log]`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct LogConfig {
+pub struct LoggingConfig {
     /// Format of log lines: text or JSON.
     pub format: LogFormat,
     /// Log filter, in `RUST_LOG` syntax.
     pub filter: String,
 }
 
-impl Default for LogConfig {
+impl Default for LoggingConfig {
     fn default() -> Self {
         Self { format: LogFormat::Auto, filter: "info".to_owned() }
     }
@@ -202,7 +202,7 @@ pub struct SupervisorConfig {
     /// Timeout for the whole node to shut down, in seconds.
     pub shutdown_seconds: u64,
     /// Restart and mailbox overrides by actor name; see [`SupervisorConfig::actor_overrides`].
-    pub actors: BTreeMap<String, ActorOverride>,
+    pub actors: BTreeMap<String, ActorConfigOverride>,
 }
 
 impl Default for SupervisorConfig {
@@ -237,20 +237,20 @@ impl SupervisorConfig {
     /// Returns the overrides for the named actor; all `None` if there are none.
     ///
     /// Hyphens and underscores are equivalent, because environment variable names cannot contain hyphens.
-    pub fn actor_overrides(&self, name: &str) -> ActorOverride {
-        let found = self.actors.iter().find(|(key, _)| is_same_actor(key, name));
+    pub fn actor_overrides(&self, name: &str) -> ActorConfigOverride {
+        let found = self.actors.iter().find(|(key, _)| actor_names_match(key, name));
         found.map(|(_, limits)| *limits).unwrap_or_default()
     }
 
     /// Returns the first name under `supervisor.actors` that is not in `names`.
     pub fn find_unknown_actor<S: AsRef<str>>(&self, names: &[S]) -> Option<&str> {
-        let is_known = |key: &str| names.iter().any(|name| is_same_actor(key, name.as_ref()));
+        let is_known = |key: &str| names.iter().any(|name| actor_names_match(key, name.as_ref()));
         self.actors.keys().map(String::as_str).find(|key| !is_known(key))
     }
 }
 
 /// Whether two actor names are equal, treating hyphens and underscores as the same.
-fn is_same_actor(a: &str, b: &str) -> bool {
+fn actor_names_match(a: &str, b: &str) -> bool {
     let plain = |byte: u8| if byte == b'-' { b'_' } else { byte };
     a.bytes().map(plain).eq(b.bytes().map(plain))
 }
@@ -258,7 +258,7 @@ fn is_same_actor(a: &str, b: &str) -> bool {
 /// Per-actor overrides (`[supervisor.actors.<name>]`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct ActorOverride {
+pub struct ActorConfigOverride {
     /// Overrides [`SupervisorConfig::max_restarts`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_restarts: Option<u32>,
@@ -304,13 +304,13 @@ pub struct StoreConfig {
 
 impl StoreConfig {
     /// Returns the retention limits of the envelope log; `None` if it is unlimited.
-    pub fn retention(&self) -> Option<LogRetention> {
+    pub fn retention(&self) -> Option<EnvelopeRetentionPolicy> {
         let age_ms_max = i64::from(self.log_days_max) * 86_400_000;
-        let retention = LogRetention {
+        let retention = EnvelopeRetentionPolicy {
             age_ms_max: Some(age_ms_max).filter(|age| *age > 0),
             bytes_max: Some(self.log_bytes_max).filter(|bytes| *bytes > 0),
         };
-        (retention != LogRetention::default()).then_some(retention)
+        (retention != EnvelopeRetentionPolicy::default()).then_some(retention)
     }
 }
 
@@ -406,7 +406,7 @@ pub struct EdgeConfig {
     /// Additional GGUF files, besides those in the `models` subdirectory of the data directory.
     pub models: Vec<PathBuf>,
     /// Inference engine that runs the models.
-    pub engine: Engine,
+    pub engine: EngineSelection,
     /// Path of llama.cpp's server. `None` (an empty string) selects the installed one, or `llama-server` in the `PATH`.
     #[serde(with = "empty_is_none")]
     pub llama_server: Option<PathBuf>,
@@ -430,7 +430,7 @@ impl Default for EdgeConfig {
         Self {
             model: None,
             models: Vec::new(),
-            engine: Engine::default(),
+            engine: EngineSelection::default(),
             llama_server: None,
             memory_bytes: 0,
             parallel: 0,
@@ -458,7 +458,7 @@ pub enum SpeculativeDecoding {
 /// Inference engine for the models that the node runs itself (the edge tier).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Engine {
+pub enum EngineSelection {
     /// Uses llama.cpp's server if it is installed, except for requests on which the built-in engine was measured to be
     /// faster.
     #[default]

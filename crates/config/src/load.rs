@@ -15,7 +15,7 @@ const FILE_NAME: &str = "node.toml";
 
 /// Configuration overrides from command line flags.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ConfigFlags {
+pub struct CliConfigOverrides {
     /// Listen address (`--host`).
     pub host: Option<IpAddr>,
     /// Listen port (`--port`).
@@ -110,7 +110,7 @@ impl Config {
     pub fn load(
         path: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
-        flags: &ConfigFlags,
+        flags: &CliConfigOverrides,
     ) -> Result<Self, ConfigError> {
         Self::load_with_sources(path, env, flags).map(|(config, _)| config)
     }
@@ -123,7 +123,7 @@ impl Config {
     pub fn load_with_sources(
         path: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
-        flags: &ConfigFlags,
+        flags: &CliConfigOverrides,
     ) -> Result<(Self, ConfigValueSources), ConfigError> {
         let env: Vec<(String, String)> = env.collect();
         let home = env.iter().find(|(name, home)| name == "HOME" && !home.is_empty());
@@ -154,7 +154,7 @@ impl Config {
     pub fn from_values(
         values: &impl Serialize,
         home: Option<&Path>,
-        flags: &ConfigFlags,
+        flags: &CliConfigOverrides,
     ) -> Result<Self, ConfigError> {
         let mut layers = ConfigLayers::default();
         layers.load_values(values)?;
@@ -342,7 +342,7 @@ pub(super) fn not_utf8_error(from: ValueSource, key: String) -> ConfigError {
     ConfigError::Value { from, key, reason: "is not UTF-8".to_owned() }
 }
 
-fn overrides_from_flags(flags: &ConfigFlags) -> Result<Vec<ConfigOverride>, ConfigError> {
+fn overrides_from_flags(flags: &CliConfigOverrides) -> Result<Vec<ConfigOverride>, ConfigError> {
     let mut overlays = Vec::new();
     let mut push = |flag, key: &str, value: Option<Value>| {
         let overlay =

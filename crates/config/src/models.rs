@@ -15,12 +15,12 @@ pub struct ModelsConfig {
     /// Base URL of the Hugging Face Hub or a mirror: HTTPS, or HTTP on this machine.
     pub endpoint: String,
     /// Hub access token for gated models; empty means none.
-    pub token: Secret,
+    pub token: RedactedString,
     /// URL of llama.cpp's release list, in GitHub API format: HTTPS, or HTTP on this machine.
     pub engine_releases: String,
     /// Obsolete setting that is ignored. Accepted so that older configuration files still load.
     #[serde(skip_serializing)]
-    pub python_index: Option<Secret>,
+    pub python_index: Option<RedactedString>,
     /// Whether downloads are disabled.
     pub offline: bool,
 }
@@ -30,7 +30,7 @@ impl Default for ModelsConfig {
         Self {
             catalogue: None,
             endpoint: "https://huggingface.co".to_owned(),
-            token: Secret::default(),
+            token: RedactedString::default(),
             engine_releases: "https://api.github.com/repos/ggml-org/llama.cpp/releases?per_page=10"
                 .to_owned(),
             python_index: None,
@@ -100,16 +100,16 @@ impl KvCacheType {
 /// Secret string that is redacted in `Debug` output.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Secret(String);
+pub struct RedactedString(String);
 
-impl Secret {
+impl RedactedString {
     /// Returns the secret value.
     pub fn expose(&self) -> &str {
         &self.0
     }
 }
 
-impl fmt::Debug for Secret {
+impl fmt::Debug for RedactedString {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_empty() { "\"\"" } else { "\"...\"" })
     }
@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn a_secret_is_not_printed() {
-        let models = ModelsConfig { token: Secret("hf_secret".into()), ..ModelsConfig::default() };
+        let models =
+            ModelsConfig { token: RedactedString("hf_secret".into()), ..ModelsConfig::default() };
         assert!(!format!("{models:?}").contains("secret"));
         assert_eq!(models.token.expose(), "hf_secret");
     }

@@ -22,7 +22,7 @@ pub struct ModelServerConfig {
     pub url: String,
     /// API key; `None` (an empty string) if the server needs none.
     #[serde(with = "api_key")]
-    pub api_key: Option<ApiKey>,
+    pub api_key: Option<ModelServerApiKey>,
     /// File with the API key, not readable by other users; `None` (an empty string) if there is none.
     #[serde(with = "empty_is_none")]
     pub api_key_file: Option<PathBuf>,
@@ -102,9 +102,9 @@ pub enum ServerTier {
 
 /// API key of a model server. Redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq)]
-pub struct ApiKey(Zeroizing<String>);
+pub struct ModelServerApiKey(Zeroizing<String>);
 
-impl ApiKey {
+impl ModelServerApiKey {
     /// Wraps `text`, or returns `None` unless it is 1 to 4,096 visible ASCII characters, as an HTTP header needs.
     pub fn new(text: &str) -> Option<Self> {
         let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic());
@@ -121,7 +121,7 @@ impl ApiKey {
 /// Maximum API key length, in bytes. Keys that are signed tokens can be about 2,000 bytes long.
 pub const API_KEY_BYTES_MAX: usize = 4096;
 
-impl fmt::Debug for ApiKey {
+impl fmt::Debug for ModelServerApiKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("ApiKey(..)")
     }
@@ -131,10 +131,10 @@ impl fmt::Debug for ApiKey {
 mod api_key {
     use serde::de::Error;
 
-    use super::{API_KEY_BYTES_MAX, ApiKey, Deserialize, Deserializer, Serializer};
+    use super::{API_KEY_BYTES_MAX, Deserialize, Deserializer, ModelServerApiKey, Serializer};
 
     pub(super) fn serialize<S: Serializer>(
-        _: &Option<ApiKey>,
+        _: &Option<ModelServerApiKey>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
         serializer.serialize_str("")
@@ -142,13 +142,13 @@ mod api_key {
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(
         deserializer: D,
-    ) -> Result<Option<ApiKey>, D::Error> {
+    ) -> Result<Option<ModelServerApiKey>, D::Error> {
         let text =
             String::deserialize(deserializer).map_err(|_| D::Error::custom("is not a string"))?;
         if text.is_empty() {
             return Ok(None);
         }
-        ApiKey::new(&text).map(Some).ok_or_else(|| {
+        ModelServerApiKey::new(&text).map(Some).ok_or_else(|| {
             let what = "visible ASCII characters without spaces";
             D::Error::custom(format!("must be 1 to {API_KEY_BYTES_MAX} {what}"))
         })
@@ -197,8 +197,10 @@ mod tests {
 
     #[test]
     fn a_key_is_never_shown() {
-        let server =
-            ModelServerConfig { api_key: ApiKey::new("sk-secret"), ..ModelServerConfig::default() };
+        let server = ModelServerConfig {
+            api_key: ModelServerApiKey::new("sk-secret"),
+            ..ModelServerConfig::default()
+        };
         assert!(!format!("{server:?}").contains("secret"));
         assert!(!toml::to_string(&server).unwrap().contains("secret"));
         assert_eq!(server.api_key.unwrap().reveal(), "sk-secret");
@@ -207,9 +209,9 @@ mod tests {
     #[test]
     fn a_key_must_be_a_valid_header_value() {
         for text in ["", "a b", "a\n", "\u{e9}", &"x".repeat(API_KEY_BYTES_MAX + 1)] {
-            assert_eq!(ApiKey::new(text), None);
+            assert_eq!(ModelServerApiKey::new(text), None);
         }
-        assert!(ApiKey::new(&"x".repeat(API_KEY_BYTES_MAX)).is_some());
+        assert!(ModelServerApiKey::new(&"x".repeat(API_KEY_BYTES_MAX)).is_some());
     }
 
     #[test]

@@ -77,7 +77,7 @@ fn validate_http(config: &Config) -> Result<(), InvalidConfigValue> {
     check_range("http.request_seconds", http.request_seconds, 1..=SECONDS_MAX)?;
     check_range("http.generate_seconds", http.generate_seconds, 0..=SECONDS_MAX)?;
     for host in &http.hosts {
-        if !is_host(host) {
+        if !is_dns_name_or_ip_address(host) {
             return Err(invalid_value_error(
                 "http.hosts",
                 format!("{host:?} is not a host name without a port"),
@@ -210,7 +210,7 @@ fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
         if let Some(waiting_max) = limits.waiting_max {
             check_range(key("waiting_max"), waiting_max, 1..=1_000_000)?;
         }
-        let is_twin = |other: &&String| *other != name && super::is_same_actor(other, name);
+        let is_twin = |other: &&String| *other != name && super::actor_names_match(other, name);
         if let Some(twin) = rules.actors.keys().find(is_twin) {
             let reason = format!("is the same actor as {twin:?}");
             return Err(invalid_value_error(format!("supervisor.actors.{name}"), reason));
@@ -451,7 +451,7 @@ fn check_range<T: PartialOrd + Display>(
 }
 
 /// Whether `text` is a DNS name or IP address as in a `Host` header, without a port.
-fn is_host(text: &str) -> bool {
+fn is_dns_name_or_ip_address(text: &str) -> bool {
     let address = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
     address.parse::<IpAddr>().is_ok() || is_dns_name(text)
 }
@@ -490,12 +490,12 @@ fn is_http_origin(text: &str) -> bool {
 }
 
 fn is_url_authority(text: &str) -> bool {
-    if is_host(text) && (!text.contains(':') || text.starts_with('[')) {
+    if is_dns_name_or_ip_address(text) && (!text.contains(':') || text.starts_with('[')) {
         return true;
     }
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let is_port = port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok();
-    is_port && is_host(host) && (!host.contains(':') || host.starts_with('['))
+    is_port && is_dns_name_or_ip_address(host) && (!host.contains(':') || host.starts_with('['))
 }
 
 #[cfg(test)]

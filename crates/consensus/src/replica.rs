@@ -11,7 +11,7 @@ use bizra_domain::chain::{
 };
 use bizra_proof::identity::{NodeKey, PublicKey};
 
-use crate::rounds::{VotingRounds, WalEntry, signed_ballots};
+use crate::rounds::{VotingRounds, WalEntry, signed_ballots_in_wal};
 use crate::{ClockReading, ReplicaEffects, ReplicaMessage};
 
 /// Interval for resending consensus messages that peers may have missed, in milliseconds.
@@ -76,7 +76,7 @@ impl Replica {
             chain,
             now: ClockReading::default(),
             rounds: None,
-            guard: signed_ballots(&wal).last(),
+            guard: signed_ballots_in_wal(&wal).last(),
             wal,
             abstention: None,
             status_received: BTreeSet::new(),
@@ -108,7 +108,7 @@ impl Replica {
 
     /// Returns the operation that this node submitted for the next block. It is resubmitted until a block includes or
     /// invalidates it.
-    pub fn pending_operation(&self) -> Option<&TransactionPayload> {
+    pub fn own_pending_payload(&self) -> Option<&TransactionPayload> {
         Some(&self.mempool.get(self.key.public_key())?.operation)
     }
 
@@ -118,7 +118,7 @@ impl Replica {
     /// When the operation violates the chain's rules, or this node has exhausted its block space quota.
     pub fn submit(&mut self, operation: TransactionPayload) -> Result<(), ChainError> {
         let (chain, own) = (&self.chain, *self.key.public_key());
-        chain.check_operation(&own, &operation)?;
+        chain.check_transaction_payload(&own, &operation)?;
         if !self.has_block_space_quota(&own) {
             return Err(ChainError::Rule(
                 "this node has exhausted its block space quota; try again in a few minutes"
@@ -133,7 +133,7 @@ impl Replica {
     }
 
     /// Withdraws the pending operation. Validators that already received it may still include it in the next block.
-    pub fn withdraw_pending_operation(&mut self) {
+    pub fn withdraw_own_transaction(&mut self) {
         self.mempool.remove(self.key.public_key());
     }
 
@@ -186,7 +186,7 @@ impl Replica {
                 if message
                     .transactions()
                     .iter()
-                    .map(Transaction::estimated_chain_bytes)
+                    .map(Transaction::estimated_chain_growth_bytes)
                     .sum::<usize>()
                     > 2 * self.chain.limits.block_bytes_max
                 {
@@ -216,7 +216,9 @@ impl Replica {
         if let Some((&(round, step), _)) =
             { timeouts }.find(|(_, end_ms)| **end_ms <= now.monotonic_ms)
         {
-            self.with_voting_rounds(|rounds| rounds.apply_entry(WalEntry::Timeout(round, step)));
+            self.with_voting_rounds(|rounds| {
+                rounds.apply_wal_entry(WalEntry::Timeout(round, step))
+            });
         }
         if self.rebroadcast_at_ms <= now.monotonic_ms {
             self.rebroadcast_at_ms = now.monotonic_ms + REBROADCAST_INTERVAL_MS;
@@ -301,13 +303,13 @@ impl Replica {
             }
             let entry = match due {
                 Some((message, is_acceptable)) => self.validate_message(message, is_acceptable),
-                None => match self.make_block() {
+                None => match self.build_block_if_proposer() {
                     None => return,
                     made => made,
                 },
             };
             self.with_voting_rounds(|rounds| {
-                entry.map_or(Ok(()), |entry| rounds.apply_entry(entry))
+                entry.map_or(Ok(()), |entry| rounds.apply_wal_entry(entry))
             });
         }
     }
@@ -356,7 +358,7 @@ impl Replica {
     }
 
     /// Builds a block if this validator is the proposer. An empty block ends a height with no acceptable transaction.
-    fn make_block(&self) -> Option<WalEntry> {
+    fn build_block_if_proposer(&self) -> Option<WalEntry> {
         let round = self.rounds.as_ref()?.host.round_to_propose?;
         if round == 0 && self.mempool.is_empty() {
             return None;
@@ -423,7 +425,7 @@ impl Replica {
         for transaction in &block.transactions {
             let whole_ms = self.quota_restored_ms.entry(transaction.author).or_default();
             *whole_ms = at_ms.max(*whole_ms)
-                + transaction.estimated_chain_bytes() as i64 * QUOTA_MS_PER_BYTE;
+                + transaction.estimated_chain_growth_bytes() as i64 * QUOTA_MS_PER_BYTE;
         }
         self.cooldown_until_ms =
             if block.transactions.is_empty() { self.now.monotonic_ms + COOLDOWN_MS } else { 0 };

@@ -119,8 +119,8 @@ impl VotingRounds {
         };
         let mut rounds = Self { core, host };
         rounds.process_input(start)?;
-        let recorded: Vec<_> = signed_ballots(&wal).collect();
-        wal.into_iter().try_for_each(|entry| rounds.apply_entry(entry))?;
+        let recorded: Vec<_> = signed_ballots_in_wal(&wal).collect();
+        wal.into_iter().try_for_each(|entry| rounds.apply_wal_entry(entry))?;
         if rounds.host.signed != recorded {
             return Err(
                 "replaying this validator's write-ahead log yields different votes than it signed"
@@ -152,7 +152,7 @@ impl VotingRounds {
         self.process_input(Input::TimeoutElapsed(Timeout::rebroadcast(self.core.round())))
     }
 
-    pub(crate) fn apply_entry(&mut self, entry: WalEntry) -> Result<(), String> {
+    pub(crate) fn apply_wal_entry(&mut self, entry: WalEntry) -> Result<(), String> {
         let signed_before = self.host.signed.len();
         self.host.has_changed = false;
         let inputs = self.inputs_for_entry(&entry).unwrap_or_default();
@@ -272,7 +272,7 @@ fn round_and_step(timeout: Timeout) -> Option<(u32, BallotStep)> {
 }
 
 /// Returns the signed ballots recorded in a write-ahead log.
-pub(crate) fn signed_ballots(wal: &[WalEntry]) -> impl Iterator<Item = Ballot> {
+pub(crate) fn signed_ballots_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = Ballot> {
     wal.iter().filter_map(|entry| match entry {
         WalEntry::Signed(ballot) => Some(*ballot),
         _ => None,

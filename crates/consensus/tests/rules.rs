@@ -248,12 +248,12 @@ fn a_rewritten_log_finds_no_witness() {
     }
     four.decide(four.block(0, checkpoint(b"abcde", 3))).unwrap();
 
-    let agreed = four.chain.checkpoint(four.chain.logs.keys().next().unwrap()).unwrap();
+    let agreed = four.chain.latest_log_checkpoint(four.chain.logs.keys().next().unwrap()).unwrap();
     let (line, witness) =
         (Witness::cosign(&four.keys[1], &agreed, 7), Witness(*four.keys[1].public_key()));
-    assert!(witness.has_signed(&agreed, &line));
-    assert!(!Witness(*four.keys[2].public_key()).has_signed(&agreed, &line));
-    assert!(!witness.has_signed(&Checkpoint { size: 4, ..agreed }, &line));
+    assert!(witness.is_valid_cosignature(&agreed, &line));
+    assert!(!Witness(*four.keys[2].public_key()).is_valid_cosignature(&agreed, &line));
+    assert!(!witness.is_valid_cosignature(&Checkpoint { size: 4, ..agreed }, &line));
 }
 
 #[test]

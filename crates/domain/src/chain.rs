@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub use ballot::{Ballot, BallotStep, Equivocation, SignedBallot};
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::format_timestamp;
-use bizra_proof::identity::{PublicKey, is_valid_label};
+use bizra_proof::identity::{PublicKey, is_valid_identity_label};
 use bizra_proof::json;
 use bizra_proof::tlog::{Checkpoint, SignedCheckpoint, is_valid_consistency_proof};
 pub use block::{
@@ -180,12 +180,12 @@ impl BlockchainState {
     }
 
     /// Number of supporters needed to pass a governance motion: more than half of the validators.
-    pub fn majority(&self) -> usize {
+    pub fn motion_majority_threshold(&self) -> usize {
         self.validators.len() / 2 + 1
     }
 
     /// Latest committed checkpoint of the transparency log named `origin`.
-    pub fn checkpoint(&self, origin: &str) -> Option<Checkpoint> {
+    pub fn latest_log_checkpoint(&self, origin: &str) -> Option<Checkpoint> {
         Checkpoint::from_note(&self.logs.get(origin)?.note)
     }
 
@@ -261,14 +261,14 @@ impl BlockchainState {
         }
         self.validator(&transaction.author).ok_or(ChainError::NotValidator)?;
         transaction.verify(self.federation)?;
-        self.check_operation(&transaction.author, &transaction.operation)
+        self.check_transaction_payload(&transaction.author, &transaction.operation)
     }
 
     /// Checks that `author` may submit `operation` in the current state.
     ///
     /// # Errors
     /// The first rule violation.
-    pub fn check_operation(
+    pub fn check_transaction_payload(
         &self,
         author: &PublicKey,
         operation: &TransactionPayload,
@@ -299,7 +299,7 @@ impl BlockchainState {
             GovernanceMotion::Admit(new) if self.validator(&new.key).is_some() => {
                 "the member is already a validator"
             }
-            GovernanceMotion::Admit(new) if !is_valid_label(&new.name) => {
+            GovernanceMotion::Admit(new) if !is_valid_identity_label(&new.name) => {
                 "the member's name is invalid"
             }
             GovernanceMotion::Admit(_) if is_full => {
@@ -322,7 +322,8 @@ impl BlockchainState {
         consistency: &[Digest],
     ) -> Result<(), ChainError> {
         let origin = new_checkpoint.origin();
-        let Some((log, old)) = self.logs.get(&origin).zip(self.checkpoint(&origin)) else {
+        let Some((log, old)) = self.logs.get(&origin).zip(self.latest_log_checkpoint(&origin))
+        else {
             let logs = self.logs.values().filter(|log| log.author == *author).count();
             return if logs < LOGS_MAX {
                 Ok(())
@@ -393,7 +394,9 @@ impl BlockchainState {
             backers.push(voter);
         }
         // A validator can leave without a majority.
-        if backers.len() < self.majority() && *motion != GovernanceMotion::Expel(voter) {
+        if backers.len() < self.motion_majority_threshold()
+            && *motion != GovernanceMotion::Expel(voter)
+        {
             self.motions.push(PendingGovernanceMotion { motion: motion.clone(), backers });
             let backed = self.motions.iter_mut().rev().filter(|it| it.backers.contains(&voter));
             backed

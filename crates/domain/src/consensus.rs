@@ -59,7 +59,7 @@ pub struct SignedProposalDecision {
 
 /// Parse or verification error of a signed consensus decision (a certificate).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CertificateError {
+pub enum SignedDecisionError {
     /// A JSON member is missing or invalid.
     #[error("decision certificate field {0} is missing or invalid")]
     Member(&'static str),
@@ -78,18 +78,18 @@ impl ProposalDecision {
     /// Creates the decision of `validator` on `proposal` at `height`, which counts from 1.
     ///
     /// # Errors
-    /// [`CertificateError::Member`] if the height or the time is out of range.
+    /// [`SignedDecisionError::Member`] if the height or the time is out of range.
     pub fn new(
         height: u64,
         proposal: ProposalId,
         constitution: Digest,
         at_ms: i64,
         validator: PublicKey,
-    ) -> Result<Self, CertificateError> {
+    ) -> Result<Self, SignedDecisionError> {
         if !(1..=INTEGER_MAX.unsigned_abs()).contains(&height) {
-            return Err(CertificateError::Member("height"));
+            return Err(SignedDecisionError::Member("height"));
         }
-        let at = format_timestamp(at_ms).ok_or(CertificateError::Member("decided_at"))?;
+        let at = format_timestamp(at_ms).ok_or(SignedDecisionError::Member("decided_at"))?;
         Ok(Self { height, proposal, constitution, at, validator })
     }
 
@@ -97,7 +97,7 @@ impl ProposalDecision {
     ///
     /// # Errors
     /// None in practice: strings and an integer always have a canonical form.
-    pub fn signing_bytes(&self) -> Result<Vec<u8>, CertificateError> {
+    pub fn signing_bytes(&self) -> Result<Vec<u8>, SignedDecisionError> {
         Ok(json::to_canonical_bytes(&self.to_json())?)
     }
 
@@ -108,7 +108,7 @@ impl ProposalDecision {
     pub fn with_verified_signature(
         self,
         signature: Signature,
-    ) -> Result<SignedProposalDecision, CertificateError> {
+    ) -> Result<SignedProposalDecision, SignedDecisionError> {
         let certificate = SignedProposalDecision { decision: self, signature };
         certificate.verify()?;
         Ok(certificate)
@@ -135,7 +135,7 @@ impl SignedProposalDecision {
     }
 
     /// Id of the decided proposal.
-    pub fn proposal(&self) -> ProposalId {
+    pub fn proposal_id(&self) -> ProposalId {
         self.decision.proposal
     }
 
@@ -152,11 +152,11 @@ impl SignedProposalDecision {
     /// Checks the signature.
     ///
     /// # Errors
-    /// [`CertificateError::Signature`].
-    pub fn verify(&self) -> Result<(), CertificateError> {
+    /// [`SignedDecisionError::Signature`].
+    pub fn verify(&self) -> Result<(), SignedDecisionError> {
         let (validator, statement) = (self.validator(), self.decision.signing_bytes()?);
         let verified = validator.verify(SignaturePurpose::Vote, &statement, &self.signature);
-        verified.map_err(|_| CertificateError::Signature(validator.node_id()))
+        verified.map_err(|_| SignedDecisionError::Signature(validator.node_id()))
     }
 
     /// Serializes the signed decision as a JSON object.
@@ -170,9 +170,9 @@ impl SignedProposalDecision {
     /// Parses the output of [`SignedProposalDecision::to_json`], without verifying the signature.
     ///
     /// # Errors
-    /// [`CertificateError`] for any deviation from that format.
-    pub fn from_json(value: &Value) -> Result<Self, CertificateError> {
-        use CertificateError::Member;
+    /// [`SignedDecisionError`] for any deviation from that format.
+    pub fn from_json(value: &Value) -> Result<Self, SignedDecisionError> {
+        use SignedDecisionError::Member;
         let text =
             |pointer, name| value.pointer(pointer).and_then(Value::as_str).ok_or(Member(name));
         let height = value.get("height").and_then(Value::as_u64).ok_or(Member("height"))?;
@@ -190,7 +190,7 @@ impl SignedProposalDecision {
         )?;
         let read = Self { decision, signature: signature.map_err(|_| Member("votes"))? };
         // All other members are derived from these.
-        if read.to_json() == *value { Ok(read) } else { Err(CertificateError::Malformed) }
+        if read.to_json() == *value { Ok(read) } else { Err(SignedDecisionError::Malformed) }
     }
 }
 
@@ -208,7 +208,7 @@ mod tests {
         NodeKey::from_secret(&[secret; 32])
     }
 
-    fn decide(height: u64, at_ms: i64) -> Result<ProposalDecision, CertificateError> {
+    fn decide(height: u64, at_ms: i64) -> Result<ProposalDecision, SignedDecisionError> {
         let constitution = domain_separated_digest(b"constitution");
         ProposalDecision::new(
             height,
@@ -219,27 +219,29 @@ mod tests {
         )
     }
 
-    fn signed_for(key_use: SignaturePurpose) -> Result<SignedProposalDecision, CertificateError> {
+    fn signed_for(
+        key_use: SignaturePurpose,
+    ) -> Result<SignedProposalDecision, SignedDecisionError> {
         let decision = decide(7, NOW_MS).unwrap();
         let signed = key(1).sign(key_use, &decision.signing_bytes().unwrap());
         decision.with_verified_signature(signed.signature)
     }
 
-    fn checked(value: &Value) -> Result<(), CertificateError> {
+    fn checked(value: &Value) -> Result<(), SignedDecisionError> {
         SignedProposalDecision::from_json(value)?.verify()
     }
 
     #[test]
     fn an_out_of_range_height_or_time_is_rejected() {
-        assert_eq!(decide(0, NOW_MS), Err(CertificateError::Member("height")));
-        assert_eq!(decide(1 << 53, NOW_MS), Err(CertificateError::Member("height")));
-        assert_eq!(decide(1, i64::MAX), Err(CertificateError::Member("decided_at")));
+        assert_eq!(decide(0, NOW_MS), Err(SignedDecisionError::Member("height")));
+        assert_eq!(decide(1 << 53, NOW_MS), Err(SignedDecisionError::Member("height")));
+        assert_eq!(decide(1, i64::MAX), Err(SignedDecisionError::Member("decided_at")));
         assert!(decide(INTEGER_MAX.unsigned_abs(), NOW_MS).is_ok());
     }
 
     #[test]
     fn a_signature_for_anything_else_is_no_vote() {
-        let expected = Err(CertificateError::Signature(key(1).public_key().node_id()));
+        let expected = Err(SignedDecisionError::Signature(key(1).public_key().node_id()));
         for key_use in [
             SignaturePurpose::Message,
             SignaturePurpose::Envelope,

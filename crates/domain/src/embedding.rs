@@ -80,7 +80,7 @@ pub fn l2_normalize(vector: &[f64]) -> Result<Vec<f32>, EmbedError> {
 ///
 /// # Errors
 /// [`EmbedError::TooLong`], [`EmbedError::Empty`].
-pub fn validate_text(text: &str) -> Result<&str, EmbedError> {
+pub fn validate_text_to_embed(text: &str) -> Result<&str, EmbedError> {
     match text.len() {
         bytes if bytes > TEXT_BYTES_MAX => Err(EmbedError::TooLong { bytes }),
         _ if text.trim().is_empty() => Err(EmbedError::Empty),
@@ -119,11 +119,11 @@ mod tests {
     #[test]
     fn a_text_is_neither_blank_nor_too_long() {
         for blank in ["", " \n\t", "\u{2003}\u{a0}"] {
-            assert_eq!(validate_text(blank), Err(EmbedError::Empty));
+            assert_eq!(validate_text_to_embed(blank), Err(EmbedError::Empty));
         }
         let longest = "\u{e9}".repeat(TEXT_BYTES_MAX / 2);
-        assert_eq!(validate_text(&longest), Ok(longest.as_str()));
-        let error = validate_text(&"x".repeat(TEXT_BYTES_MAX + 1)).unwrap_err();
+        assert_eq!(validate_text_to_embed(&longest), Ok(longest.as_str()));
+        let error = validate_text_to_embed(&"x".repeat(TEXT_BYTES_MAX + 1)).unwrap_err();
         assert_eq!(error.to_string(), "the text to embed has 32769 bytes; the limit is 32768");
     }
 }

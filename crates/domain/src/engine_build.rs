@@ -42,7 +42,12 @@ impl LlamaCppBuild {
     }
 
     /// The builds to try, best first. `os` and `arch` are as in [`std::env::consts`].
-    pub fn candidates(os: &str, arch: &str, gpus: &[Gpu], has_rocm: bool) -> Vec<Self> {
+    pub fn candidates_for_platform(
+        os: &str,
+        arch: &str,
+        gpus: &[Gpu],
+        has_rocm: bool,
+    ) -> Vec<Self> {
         let has = |maker: &str| gpus.iter().any(|gpu| gpu.name.contains(maker));
         // NVIDIA's driver gives product names, which need not name the maker.
         let has_nvidia = gpus.iter().any(|gpu| !["AMD", "Intel"].contains(&gpu.name.as_str()));
@@ -99,7 +104,7 @@ impl LlamaCppBuild {
 }
 
 /// The GPUs in the output of `llama-server --list-devices`, whose lines are `  NAME: TEXT (TOTAL MiB, FREE MiB free)`.
-pub fn parse_devices(output: &str) -> Vec<Gpu> {
+pub fn parse_llama_server_gpu_list(output: &str) -> Vec<Gpu> {
     let device = |line: &str| {
         let (name, memory) =
             line.split_once(": ")?.1.strip_suffix(" MiB free)")?.rsplit_once(" (")?;
@@ -126,7 +131,7 @@ mod tests {
             let gpus = Vec::from_iter(
                 (!name.is_empty()).then(|| Gpu { name: name.to_owned(), memory: None }),
             );
-            LlamaCppBuild::candidates(os, arch, &gpus, has_rocm)
+            LlamaCppBuild::candidates_for_platform(os, arch, &gpus, has_rocm)
         };
         assert_eq!(of("linux", "x86_64", "Tesla T4", false), [Cuda, Vulkan, CondaForge, Cpu]);
         assert_eq!(of("linux", "x86_64", "AMD", true), [Rocm, Vulkan, Cpu, CondaForge]);
@@ -172,7 +177,7 @@ mod tests {
     fn only_devices_with_memory_are_gpus() {
         let output = "init: found 1 (2 MiB, 1 MiB free)\nAvailable devices:\n  Vulkan0: Radeon (RADV) (16384 MiB, 900 MiB free)\n  BLAS: MKL (0 MiB, 0 MiB free)\n";
         assert_eq!(
-            parse_devices(output),
+            parse_llama_server_gpu_list(output),
             [Gpu { name: "Radeon (RADV)".to_owned(), memory: Some(16 << 30) }]
         );
     }

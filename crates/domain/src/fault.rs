@@ -2,7 +2,7 @@
 
 /// A failure that can be injected into an actor to test its supervision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum InjectableFault {
     /// The handler panics.
     Panic,
     /// The handler returns an error.
@@ -15,7 +15,7 @@ pub enum Fault {
     Freeze,
 }
 
-impl Fault {
+impl InjectableFault {
     /// Every fault, in the order of the documentation.
     pub const ALL: [Self; 5] = [Self::Panic, Self::Error, Self::Stop, Self::Kill, Self::Freeze];
 
@@ -41,7 +41,7 @@ impl Fault {
         }
     }
 
-    /// Parses a name returned by [`Fault::as_str`].
+    /// Parses a name returned by [`InjectableFault::as_str`].
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|fault| fault.as_str() == name)
     }
@@ -53,11 +53,11 @@ mod tests {
 
     #[test]
     fn every_fault_is_found_by_its_name_and_nothing_else_is() {
-        for fault in Fault::ALL {
-            assert_eq!(Fault::from_name(fault.as_str()), Some(fault));
+        for fault in InjectableFault::ALL {
+            assert_eq!(InjectableFault::from_name(fault.as_str()), Some(fault));
         }
         for other in ["", "Panic", "panic ", "sleep", "\u{e9}"] {
-            assert_eq!(Fault::from_name(other), None, "{other:?}");
+            assert_eq!(InjectableFault::from_name(other), None, "{other:?}");
         }
     }
 }

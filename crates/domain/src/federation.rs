@@ -187,10 +187,10 @@ impl PatternProposal {
             return Err(ProposalError::Content { found });
         }
         let hash = content.as_ref().map(|content| domain_separated_digest(content.as_bytes()));
-        Self::with_content_hash(draft, hash)
+        Self::from_draft_and_content_hash(draft, hash)
     }
 
-    fn with_content_hash(
+    fn from_draft_and_content_hash(
         draft: ProposalDraft,
         content_hash: Option<Digest>,
     ) -> Result<Self, ProposalError> {
@@ -277,7 +277,7 @@ impl PatternProposal {
     /// A human-readable message if the value is not a valid proposal.
     pub fn from_json(value: &Value) -> Result<Self, String> {
         let members = value.as_object().ok_or("a pattern proposal must be a JSON object")?;
-        let text = |name: &str| optional_text(members, name);
+        let text = |name: &str| optional_string_field(members, name);
         let numbers = members.get("pattern_embedding").and_then(Value::as_array);
         let numbers = numbers.ok_or("the proposal has no pattern_embedding array")?;
         let numbers: Option<Vec<f64>> = numbers.iter().map(Value::as_f64).collect();
@@ -294,8 +294,11 @@ impl PatternProposal {
         let hash = text("content_hash")?.map(|hash| Digest::from_hex(&hash)).transpose();
         let hash = hash.map_err(|error| format!("content_hash: {error}"))?;
         let is_withheld = draft.content.is_none();
-        let read =
-            if is_withheld { Self::with_content_hash(draft, hash) } else { Self::new(draft) };
+        let read = if is_withheld {
+            Self::from_draft_and_content_hash(draft, hash)
+        } else {
+            Self::new(draft)
+        };
         let read = read.map_err(|error| error.to_string())?;
         if read.content_hash != hash {
             return Err("the proposal's content_hash does not match the content".to_owned());
@@ -305,7 +308,10 @@ impl PatternProposal {
 }
 
 /// Reads a string member that may be absent or null.
-fn optional_text(members: &Map<String, Value>, name: &str) -> Result<Option<String>, String> {
+fn optional_string_field(
+    members: &Map<String, Value>,
+    name: &str,
+) -> Result<Option<String>, String> {
     match members.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
@@ -335,7 +341,7 @@ fn validate_embedding(mut embedding: Vec<f64>) -> Result<Vec<f64>, ProposalError
 
 /// Retention limits for proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProposalLimits {
+pub struct ProposalRetentionLimits {
     /// Maximum stored proposals; the oldest go first. The default takes half a gigabyte at worst, and typically
     /// some dozens of megabytes.
     pub total_max: u64,
@@ -344,7 +350,7 @@ pub struct ProposalLimits {
     pub per_source_max: u64,
 }
 
-impl Default for ProposalLimits {
+impl Default for ProposalRetentionLimits {
     fn default() -> Self {
         Self { total_max: 4096, per_source_max: 1024 }
     }

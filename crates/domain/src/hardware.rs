@@ -92,7 +92,7 @@ pub fn estimate_model_memory_bytes(parameter_count: u64) -> u64 {
 }
 
 /// Estimated memory, in bytes, for a model file of size `bytes` at full context.
-pub fn memory_needed_for_file(bytes: u64) -> u64 {
+pub fn estimate_memory_from_file_size(bytes: u64) -> u64 {
     let cache = (bytes / WEIGHT_PERCENT).saturating_mul(CACHE_PERCENT);
     bytes.saturating_add(cache).saturating_add(NODE_BYTES)
 }
@@ -217,7 +217,7 @@ pub fn parse_memory_stat(text: &str, key: &str) -> Option<u64> {
 }
 
 /// Memory left under a limit. `reclaimable_bytes` is the reclaimable page cache, which does not count as used.
-pub fn memory_under_limit(
+pub fn memory_stats_for_cgroup_limit(
     limit_bytes: u64,
     used_bytes: u64,
     reclaimable_bytes: u64,
@@ -319,8 +319,8 @@ mod tests {
         );
         let weights = 7_000_000_000;
         let file = weights / 100 * WEIGHT_PERCENT;
-        assert_eq!(memory_needed_for_file(file), estimate_model_memory_bytes(weights));
-        assert_eq!(memory_needed_for_file(u64::MAX), u64::MAX);
+        assert_eq!(estimate_memory_from_file_size(file), estimate_model_memory_bytes(weights));
+        assert_eq!(estimate_memory_from_file_size(u64::MAX), u64::MAX);
         assert!(fits_in_memory(100, 90) && !fits_in_memory(100, 91));
     }
 
@@ -369,9 +369,9 @@ mod tests {
         );
         assert_eq!(parse_memory_stat("anon 5\ninactive_file 7\n", "inactive_file"), Some(7));
         assert_eq!(parse_memory_stat("total_inactive_file 7\n", "inactive_file"), None);
-        let memory = memory_under_limit(100, 60, 20);
+        let memory = memory_stats_for_cgroup_limit(100, 60, 20);
         assert_eq!((memory.total, memory.available), (100, 60));
-        assert_eq!(memory_under_limit(100, 200, 0).available, 0);
+        assert_eq!(memory_stats_for_cgroup_limit(100, 200, 0).available, 0);
     }
 
     #[test]

@@ -35,8 +35,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use bizra_proof::answer::AttemptSummary;
-use bizra_proof::envelope::ParentRef;
+use bizra_proof::answer::BackendAttemptSummary;
+use bizra_proof::envelope::ParentEnvelopeRef;
 use bizra_proof::question::Salt;
 pub use error::{
     BackendError, BackendHealthSignal, CAPABILITY_FIELDS, InferenceError, TimeoutStage,
@@ -46,12 +46,12 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
 use crate::inference::continuation::{AnswerPrefix, ModelAndEngineId};
-use crate::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsOptions, TokenLogprobs};
 use crate::inference::route::PromptComplexity;
 use crate::inference::task::EncoderOutputVector;
-use crate::inference::tools::{AnswerFormat, ToolCall, ToolCallingOptions};
+use crate::inference::tools::{StructuredOutputFormat, ToolCall, ToolCallingOptions};
 
 /// Class of backend that serves a request: the node's own engines, a separate model server, or other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -129,7 +129,7 @@ pub const MIN_P_DEFAULT: f64 = 0.05;
 
 /// Sampling parameters. For `None`, the edge engine uses its defaults and a model server its own configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Sampling {
+pub struct SamplingParams {
     /// Temperature, 0 (greedy) to 2. The edge engine defaults to [`TEMPERATURE_DEFAULT`].
     pub temperature: Option<f64>,
     /// Probability mass for nucleus sampling, 0 to 1; 0 leaves only the most likely token.
@@ -155,7 +155,7 @@ pub fn seed_as_u32(seed: u64) -> u32 {
     (seed % u64::from(u32::MAX)) as u32
 }
 
-impl Sampling {
+impl SamplingParams {
     /// Fills in the defaults of a node's own engines, so that the result determines every sampler.
     #[must_use]
     pub fn with_engine_defaults(self) -> Self {
@@ -226,7 +226,7 @@ pub struct ModelLoadOptions {
 }
 
 /// Reasoning effort: one of [`request::EFFORTS`].
-pub type Effort = &'static str;
+pub type ReasoningEffort = &'static str;
 
 /// A validated inference request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -260,27 +260,27 @@ pub struct InferenceRequest {
     pub is_outbound: bool,
     /// Options for a backend with Anthropic's API.
     #[serde(skip)]
-    pub anthropic: Option<Box<anthropic::AnthropicOptions>>,
+    pub anthropic: Option<Box<anthropic::AnthropicRequestOptions>>,
     /// System prompt.
     pub system: Option<String>,
     /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
-    pub history: Vec<ChatTurn>,
+    pub history: Vec<ChatMessage>,
     /// Kind of request. Only a [`InferenceRequestKind::Chat`] has a system prompt and a history.
     pub form: InferenceRequestKind,
     /// The tools that the model may call.
     pub tools: Option<Box<ToolCallingOptions>>,
     /// Required format of the answer (structured output).
-    pub format: Option<Box<AnswerFormat>>,
+    pub format: Option<Box<StructuredOutputFormat>>,
     /// Maximum number of tokens to generate; a full context window ends the answer earlier. 0 only if just the prompt's
     /// log probabilities are requested.
     pub max_tokens: usize,
     /// Requested log probabilities, if any.
     pub logprobs: Option<LogprobsOptions>,
     /// Sampling parameters.
-    pub sampling: Sampling,
+    pub sampling: SamplingParams,
     /// Reasoning effort for a reasoning model: one of [`request::EFFORTS`].
     #[serde(deserialize_with = "deserialize_effort")]
-    pub reasoning_effort: Option<Effort>,
+    pub reasoning_effort: Option<ReasoningEffort>,
     /// Stop sequences, which end the answer and are excluded from it; at most [`request::STOP_STRINGS_MAX`].
     pub stop: Vec<String>,
     /// Requested tier.
@@ -309,7 +309,7 @@ pub struct InferenceRequest {
 
 fn deserialize_effort<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Option<Effort>, D::Error> {
+) -> Result<Option<ReasoningEffort>, D::Error> {
     let word = Option::<String>::deserialize(deserializer)?;
     Ok(word.and_then(|word| request::EFFORTS.into_iter().find(|known| *known == word)))
 }
@@ -363,7 +363,7 @@ pub struct GenerationResult {
     /// Text of each generated token, if a node's own engine followed a schema; see [`check::ClaimedAnswer`].
     pub token_texts: Vec<String>,
     /// Sampling parameters that were used, if the backend or the router added to those of the request.
-    pub sampling: Option<Box<Sampling>>,
+    pub sampling: Option<Box<SamplingParams>>,
     /// Model name.
     pub model: String,
     /// Name with which a model server replied, if it is not `model`.
@@ -385,7 +385,7 @@ pub struct GenerationResult {
     /// Reason why generation ended.
     pub finish_reason: FinishReason,
     /// Signed envelope of the peer that generated the answer, if it was not this node.
-    pub parent: Option<ParentRef>,
+    pub parent: Option<ParentEnvelopeRef>,
     /// Time from the request's arrival at the backend to the first token.
     pub time_to_first_token: Duration,
     /// Time from the request's arrival at the backend to the end of the answer.
@@ -412,7 +412,7 @@ impl GenerationResult {
     ///
     /// # Errors
     /// A description of the violation.
-    pub fn check_format(&self, request: &InferenceRequest) -> Result<(), String> {
+    pub fn check_output_constraints(&self, request: &InferenceRequest) -> Result<(), String> {
         if let Some(task) = task::EmbedOrRerankInput::from_request(request) {
             return task.check_vectors(&self.vectors);
         }
@@ -490,7 +490,7 @@ pub struct ModelInfo {
     /// Supported kinds of request, according to the backend.
     pub forms: Vec<InferenceRequestKind>,
     /// Memory that the model takes, and the time at which it will be unloaded.
-    pub footprint: ModelFootprint,
+    pub footprint: ModelMemoryFootprint,
     /// Whether this is the demo model, which answers only if no other model can.
     pub is_demo: bool,
     /// Time at which the model was last seen, in Unix milliseconds.
@@ -523,7 +523,7 @@ impl ModelInfo {
 
 /// Memory footprint of a model. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ModelFootprint {
+pub struct ModelMemoryFootprint {
     /// Size of the model's files, in bytes.
     pub file_bytes: u64,
     /// Estimated bytes of weights and KV cache when it is loaded.
@@ -548,11 +548,11 @@ pub struct BackendAttempt {
 }
 
 /// Whether the node's own engine answered at the first attempt, in which case the attempts are not worth listing.
-pub fn is_direct_answer(tier: Tier, attempts: &[BackendAttempt]) -> bool {
+pub fn is_first_attempt_edge_answer(tier: Tier, attempts: &[BackendAttempt]) -> bool {
     tier == Tier::Edge && attempts.len() == 1
 }
 
-impl From<&BackendAttempt> for AttemptSummary {
+impl From<&BackendAttempt> for BackendAttemptSummary {
     fn from(attempt: &BackendAttempt) -> Self {
         let (tier, outcome) = (attempt.tier.to_string(), attempt.outcome.to_owned());
         Self { tier, backend: attempt.backend.clone(), outcome, ms: attempt.elapsed_ms() }
@@ -603,7 +603,7 @@ mod tests {
             stop: stop.iter().map(|it| (*it).to_owned()).collect(),
             tools: if tools { vec![tool] } else { vec![] },
             parallel_tool_calls: Some(false),
-            format: Some(AnswerFormat::JsonObject).filter(|_| !tools),
+            format: Some(StructuredOutputFormat::JsonObject).filter(|_| !tools),
             ..RawInferenceRequest::default()
         };
         raw.validate(&RequestLimits::default()).unwrap()
@@ -647,7 +647,7 @@ mod tests {
         for (stop, text, is_kept) in
             [(&[][..], "{}", true), (&[], "{", false), (&["}"], "{", true), (&["}"], "[]", false)]
         {
-            let kept = generated(text, &[]).check_format(&asked(stop, false));
+            let kept = generated(text, &[]).check_output_constraints(&asked(stop, false));
             assert_eq!(kept.is_ok(), is_kept, "{text} {stop:?}");
         }
     }

@@ -12,7 +12,7 @@ use std::ops::{Add, AddAssign, Neg};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
 use bizra_proof::question::Salt;
-pub use budget::{ApiKeyBudgets, ApiKeyDenial, TokenReservation, UsageEstimate};
+pub use budget::{ApiKeyDenial, ApiKeyRegistry, TokenReservation, UsageUpperBound};
 pub use key::{
     ApiKeyLimits, ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, StoredApiKey, ledger_account_name,
 };
@@ -43,7 +43,7 @@ pub const RETENTION_DAYS: u32 = 400;
 const DAY_MS: i64 = 86_400_000;
 
 /// Day number (UTC) since the Unix epoch; at least 1, because 0 is [`ALL_TIME`].
-pub fn day_number(now_ms: i64) -> u32 {
+pub fn utc_days_since_epoch(now_ms: i64) -> u32 {
     u32::try_from(now_ms / DAY_MS).unwrap_or_default().max(1)
 }
 
@@ -54,7 +54,8 @@ pub fn member_account_name(transport: NodeId) -> String {
 
 /// Request, token and engine time counters of the usage ledger. They are negative in a credit entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Usage {
+#[schema(as = Usage)]
+pub struct UsageCounters {
     /// Requests served, completely or in part.
     pub requests: i64,
     /// Prompt tokens.
@@ -67,7 +68,7 @@ pub struct Usage {
     pub engine_ms: i64,
 }
 
-impl Usage {
+impl UsageCounters {
     /// Usage of one request. Each count saturates at `u32::MAX`, so that sums stay exact.
     pub fn for_request(
         input_tokens: usize,
@@ -106,7 +107,7 @@ impl Usage {
     }
 }
 
-impl Add for Usage {
+impl Add for UsageCounters {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -116,13 +117,13 @@ impl Add for Usage {
     }
 }
 
-impl AddAssign for Usage {
+impl AddAssign for UsageCounters {
     fn add_assign(&mut self, other: Self) {
         *self = *self + other;
     }
 }
 
-impl Neg for Usage {
+impl Neg for UsageCounters {
     type Output = Self;
 
     fn neg(self) -> Self {
@@ -134,7 +135,7 @@ impl Neg for Usage {
 /// model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LedgerEntry {
-    /// Day on which the request started (see [`day_number`]), or [`ALL_TIME`].
+    /// Day on which the request started (see [`utc_days_since_epoch`]), or [`ALL_TIME`].
     pub day: u32,
     /// Account name: [`OWNER`], `key:NAME`, `agent:NAME`, a [member](member_account_name), or [`SUPPLY`].
     pub account: String,
@@ -143,7 +144,7 @@ pub struct LedgerEntry {
     /// Model name; empty in [`ALL_TIME`] totals.
     pub model: String,
     /// Requests, tokens and engine time of this entry; negative for a credit.
-    pub usage: Usage,
+    pub usage: UsageCounters,
 }
 
 /// Owner id under which a client's envelopes and prompt cache are stored; `account` is its usage ledger account.

@@ -170,7 +170,7 @@ impl Sha256 {
     }
 
     /// Parses `sha256:` and the hex digits, the digest format of registries.
-    pub fn from_digest(text: &str) -> Option<Self> {
+    pub fn from_prefixed_hex(text: &str) -> Option<Self> {
         Self::from_hex(text.strip_prefix("sha256:")?).ok()
     }
 
@@ -222,7 +222,8 @@ pub struct Blob {
 /// Installation state of a model on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Presence {
+#[schema(as = Presence)]
+pub enum ModelInstallState {
     /// Installed and in use by a process.
     Loaded,
     /// Installed, but not currently loaded.
@@ -239,7 +240,7 @@ pub enum Presence {
     Available,
 }
 
-impl Presence {
+impl ModelInstallState {
     /// Serialized name of the installation state.
     pub fn as_str(self) -> &'static str {
         match self {

@@ -188,9 +188,9 @@ impl PatternTags {
 
 /// Name of the client or agent that submitted a pattern, safe to use in paths and logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PatternSource(Arc<str>);
+pub struct PatternSubmitterName(Arc<str>);
 
-impl PatternSource {
+impl PatternSubmitterName {
     /// Validates a source name.
     ///
     /// # Errors
@@ -215,12 +215,12 @@ impl PatternSource {
 pub struct PatternDraft {
     content: Arc<str>,
     tags: PatternTags,
-    source: PatternSource,
+    source: PatternSubmitterName,
     embedding: Option<PatternEmbedding>,
 }
 
 impl PatternDraft {
-    /// Creates a pattern to be stored, normalizing `content` with [`normalize_text`]. `position` is its embedding; if
+    /// Creates a pattern to be stored, normalizing `content` with [`normalize_unicode_and_line_ends`]. `position` is its embedding; if
     /// `None`, the node computes one.
     ///
     /// # Errors
@@ -228,10 +228,10 @@ impl PatternDraft {
     pub fn new(
         content: &str,
         tags: PatternTags,
-        source: PatternSource,
+        source: PatternSubmitterName,
         position: Option<PatternEmbedding>,
     ) -> Result<Self, PatternError> {
-        let content = normalize_text(content);
+        let content = normalize_unicode_and_line_ends(content);
         let found = content.len();
         if !(1..=CONTENT_BYTES_MAX).contains(&found) {
             return Err(PatternError::Content { found });
@@ -263,7 +263,7 @@ impl PatternDraft {
     pub fn pattern_and_observation_ids(
         &self,
         embedder: &EmbedderId,
-    ) -> Result<(PatternId, PatternSourcePairId), PatternError> {
+    ) -> Result<(PatternId, PatternObservationId), PatternError> {
         let said = json::to_canonical_bytes(&json!({
             "type": TYPE,
             "content": &*self.content,
@@ -273,14 +273,14 @@ impl PatternDraft {
         }))?;
         let id = PatternId(truncated_digest(&said));
         let observed = [&id.0[..], self.source.as_str().as_bytes()].concat();
-        Ok((id, PatternSourcePairId(truncated_digest(&observed))))
+        Ok((id, PatternObservationId(truncated_digest(&observed))))
     }
 }
 
 /// Normalizes a text: Unicode NFC, LF line endings, and no whitespace at line ends or around the whole.
 ///
 /// Other whitespace is kept, because it can be significant, as in the indentation of code.
-pub fn normalize_text(text: &str) -> String {
+pub fn normalize_unicode_and_line_ends(text: &str) -> String {
     let composed = ComposingNormalizerBorrowed::new_nfc().normalize(text.trim());
     let lines: Vec<&str> = composed.lines().map(str::trim_end).collect();
     lines.join("\n")
@@ -288,7 +288,7 @@ pub fn normalize_text(text: &str) -> String {
 
 /// Id of a (pattern, source) pair, so that the same source submitting a pattern again is not counted twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PatternSourcePairId(pub [u8; 16]);
+pub struct PatternObservationId(pub [u8; 16]);
 
 fn truncated_digest(bytes: &[u8]) -> [u8; 16] {
     let mut half = [0; 16];

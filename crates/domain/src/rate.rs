@@ -59,7 +59,7 @@ impl TokenBucketParams {
 
 /// Time at which a bucket is full again, in nanoseconds of the caller's clock (the "theoretical arrival time" of the
 /// generic cell rate algorithm, ITU-T I.371). Zero is a full bucket.
-type BucketFullAt = u64;
+type BucketFullAtNs = u64;
 
 /// Token buckets of all clients, `KINDS` per client.
 ///
@@ -67,9 +67,9 @@ type BucketFullAt = u64;
 #[derive(Debug)]
 pub struct ClientTokenBuckets<const KINDS: usize> {
     rules: [Option<TokenBucketParams>; KINDS],
-    clients: HashMap<ClientIdentity, [BucketFullAt; KINDS]>,
+    clients: HashMap<ClientIdentity, [BucketFullAtNs; KINDS]>,
     clients_max: usize,
-    newcomers: [BucketFullAt; KINDS],
+    newcomers: [BucketFullAtNs; KINDS],
     /// Earliest time of the next sweep for idle clients.
     sweep_at_ns: u64,
 }
@@ -111,7 +111,7 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
         &mut self,
         client: ClientIdentity,
         now_ns: u64,
-    ) -> &mut [BucketFullAt; KINDS] {
+    ) -> &mut [BucketFullAtNs; KINDS] {
         if self.clients.len() >= self.clients_max && !self.clients.contains_key(&client) {
             if now_ns >= self.sweep_at_ns {
                 // A client with full buckets is equivalent to an unknown one.

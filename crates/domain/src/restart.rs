@@ -227,7 +227,7 @@ impl RestartStateMachine {
                 self.on_child_exited(now, child, generation, jitter_fraction, &mut effects);
             }
             SupervisionGroupEvent::Elapsed { child, generation } => {
-                self.on_delay_elapsed(child, generation)
+                self.on_restart_delay_elapsed(child, generation)
             }
             SupervisionGroupEvent::Shutdown => self.begin_termination(GroupExitReason::Shutdown),
         }
@@ -253,7 +253,7 @@ impl RestartStateMachine {
         }
     }
 
-    fn on_delay_elapsed(&mut self, child: usize, generation: u64) {
+    fn on_restart_delay_elapsed(&mut self, child: usize, generation: u64) {
         if let Some(slot) = self.child_at_generation(child, generation) {
             match slot.state {
                 ChildState::BackingOff => slot.state = ChildState::Idle,

@@ -9,7 +9,7 @@ pub fn engine_id() -> &'static str {
     static ID: OnceLock<String> = OnceLock::new();
     ID.get_or_init(|| {
         let (version, arch) = (env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
-        let (build, features) = (env!("BIZRA_ENGINE_BUILD"), features().join("+"));
+        let (build, features) = (env!("BIZRA_ENGINE_BUILD"), detected_cpu_features().join("+"));
         let with = if features.is_empty() { "" } else { " " };
         format!("{ENGINE_NAME} {version} {build} {arch}{with}{features}")
     })
@@ -17,7 +17,7 @@ pub fn engine_id() -> &'static str {
 
 /// Whether `id` identifies the built-in engine, of any build.
 #[must_use]
-pub fn is_built_in(id: &str) -> bool {
+pub fn is_built_in_engine_id(id: &str) -> bool {
     id.starts_with(ENGINE_NAME)
 }
 
@@ -25,7 +25,7 @@ const ENGINE_NAME: &str = "bizra-omega";
 
 /// Returns the CPU features by which the matrix kernels are selected at run time.
 #[cfg(target_arch = "x86_64")]
-fn features() -> Vec<&'static str> {
+fn detected_cpu_features() -> Vec<&'static str> {
     let found = [
         ("fma", is_x86_feature_detected!("fma")),
         ("avx2", is_x86_feature_detected!("avx2")),
@@ -38,7 +38,7 @@ fn features() -> Vec<&'static str> {
 
 /// Returns an empty list of CPU features: only x86-64 selects its matrix kernels at run time.
 #[cfg(not(target_arch = "x86_64"))]
-fn features() -> Vec<&'static str> {
+fn detected_cpu_features() -> Vec<&'static str> {
     Vec::new()
 }
 
@@ -49,9 +49,9 @@ mod tests {
     #[test]
     fn an_engine_is_one_line_that_stays_the_same() {
         let id = engine_id();
-        assert!(is_built_in(id) && id.contains(std::env::consts::ARCH));
+        assert!(is_built_in_engine_id(id) && id.contains(std::env::consts::ARCH));
         assert!(id.len() < 128 && id.chars().all(|c| c.is_ascii_graphic() || c == ' '));
         assert_eq!(id, super::engine_id());
-        assert!(!is_built_in("llama.cpp b11549"));
+        assert!(!is_built_in_engine_id("llama.cpp b11549"));
     }
 }

@@ -3,7 +3,9 @@
 //! The template is untrusted code from the model file. It runs with bounded fuel (an instruction budget), which also
 //! bounds its memory use, and sees only the conversation and the date.
 
-use bizra_domain::inference::conversation::{ChatMessageRef, ChatTurn, Role, join_message_texts};
+use bizra_domain::inference::conversation::{
+    ChatMessage, ChatMessageRef, Role, join_message_texts,
+};
 use bizra_domain::inference::role_order::{contains_all_messages, role_order_variants};
 use jiff::Timestamp;
 use minijinja::{Environment, Error, Value, context};
@@ -102,11 +104,11 @@ impl ChatTemplate {
         now: Timestamp,
     ) -> Result<RenderedPrompt, TemplateError> {
         let said = |message: &ChatMessageRef<'_>| {
-            ChatTurn::from(*message)
+            ChatMessage::from(*message)
                 .with_text(jinja::replace_reserved_chars(message.text))
                 .with_reasoning(jinja::replace_reserved_chars(message.reasoning))
         };
-        let as_is: Vec<ChatTurn> = messages.iter().map(said).collect();
+        let as_is: Vec<ChatMessage> = messages.iter().map(said).collect();
         let mut best: Option<Result<RenderedPrompt, TemplateError>> = None;
         for arranged in role_order_variants(as_is) {
             let rendered = self.render_messages(&arranged, effort, now);
@@ -131,12 +133,12 @@ impl ChatTemplate {
 
     fn render_messages(
         &self,
-        messages: &[ChatTurn],
+        messages: &[ChatMessage],
         effort: Option<&str>,
         now: Timestamp,
     ) -> Result<RenderedPrompt, TemplateError> {
         let ours = |text: &str| Value::from_safe_string(text.to_owned());
-        let message = |message: &ChatTurn| {
+        let message = |message: &ChatMessage| {
             let (role, content) = (ours(message.role().as_str()), message.text());
             match message.reasoning() {
                 "" => context! { role, content },

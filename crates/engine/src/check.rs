@@ -8,13 +8,13 @@ mod recovery;
 use std::ops::Range;
 
 use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer, allows_unusual_tokens};
-pub use built_in::check_answer;
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence, allows_unusual_tokens};
+pub use built_in::check_model_generated_answer;
 pub use recovery::SENTINEL;
 
-use crate::check::likelihood::{ScoredToken, is_possible, log_likelihood_ratio};
-use crate::check::recovery::{RecoveredToken, recover_tokens};
-use crate::constraint::FreeTextDetector;
+use crate::check::likelihood::{TokenWithCandidates, could_sample_token, log_likelihood_ratio};
+use crate::check::recovery::{RecoveredToken, recover_generated_tokens};
+use crate::constraint::UnconstrainedStringDetector;
 use crate::sampler::Candidate;
 
 /// A token with its text.
@@ -27,7 +27,7 @@ pub struct TokenPiece {
 }
 
 /// The likeliest tokens at one position, the likeliest first, each with its logit after the bias and the penalties.
-pub type Prediction = Vec<(TokenPiece, f32)>;
+pub type TopTokenLogits = Vec<(TokenPiece, f32)>;
 
 /// A model that has read a prompt, and predicts the tokens of a given answer to it.
 pub trait TeacherForcing {
@@ -46,24 +46,24 @@ pub trait TeacherForcing {
         &mut self,
         answer: &[u32],
         from: usize,
-    ) -> impl Future<Output = Result<Vec<Prediction>, Self::Error>>;
+    ) -> impl Future<Output = Result<Vec<TopTokenLogits>, Self::Error>>;
 }
 
 /// The text that a model is claimed to have generated, with any markup around its reasoning and tool calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RawAnswer {
+pub struct AnswerTextWithMarkup {
     /// Stretches of the text that are tokenized separately: all of it, or each recorded token.
     pieces: Vec<String>,
     /// Whether `pieces` are the recorded tokens, so that no other tokenization is tried.
     is_tokenized: bool,
     /// Byte ranges that were rebuilt with the chat template, and may differ from what the model wrote.
     rebuilt: Vec<Range<usize>>,
-    end: AnswerEnd,
+    end: AnswerEndKind,
 }
 
 /// Way in which the text of an answer ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum AnswerEnd {
+enum AnswerEndKind {
     /// With a complete token, at a limit.
     #[default]
     Limit,
@@ -77,7 +77,7 @@ enum AnswerEnd {
     Undecodable,
 }
 
-impl RawAnswer {
+impl AnswerTextWithMarkup {
     /// Returns the raw text of an answer without separate reasoning, and without tool calls unless one was forced.
     pub fn from_text(request: &InferenceRequest, answer: &ClaimedAnswer) -> Self {
         if request.is_constrained() {
@@ -90,11 +90,11 @@ impl RawAnswer {
         let (text, rest) =
             answer.text.split_once(char::REPLACEMENT_CHARACTER).unwrap_or((&answer.text, ""));
         let end = match answer.is_ended {
-            _ if !rest.is_empty() => AnswerEnd::Undecodable,
-            _ if text.len() < answer.text.len() => AnswerEnd::Cut,
-            true if request.stop.is_empty() => AnswerEnd::EndToken,
-            true => AnswerEnd::Cut,
-            false => AnswerEnd::Limit,
+            _ if !rest.is_empty() => AnswerEndKind::Undecodable,
+            _ if text.len() < answer.text.len() => AnswerEndKind::Cut,
+            true if request.stop.is_empty() => AnswerEndKind::EndToken,
+            true => AnswerEndKind::Cut,
+            false => AnswerEndKind::Limit,
         };
         Self { pieces: vec![text.to_owned()], end, ..Self::default() }
     }
@@ -125,7 +125,7 @@ impl RawAnswer {
             pieces: vec![rendered.to_owned()],
             is_tokenized: false,
             rebuilt,
-            end: AnswerEnd::At(end),
+            end: AnswerEndKind::At(end),
         })
     }
 }
@@ -141,12 +141,12 @@ pub struct TeacherForcedAnswer {
 ///
 /// # Errors
 /// Those of `model`.
-pub async fn read_answer<M: TeacherForcing>(
+pub async fn teacher_force_answer<M: TeacherForcing>(
     model: &mut M,
     request: &InferenceRequest,
-    raw: &RawAnswer,
+    raw: &AnswerTextWithMarkup,
 ) -> Result<TeacherForcedAnswer, M::Error> {
-    let (tokens, is_complete) = recover_tokens(model, raw, &request.sampling).await?;
+    let (tokens, is_complete) = recover_generated_tokens(model, raw, &request.sampling).await?;
     Ok(TeacherForcedAnswer { tokens, is_complete })
 }
 
@@ -157,36 +157,37 @@ impl TeacherForcedAnswer {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         prompt_tokens: usize,
-    ) -> AnswerEvidence {
-        let forced = request.required_tool_call_as_json_schema();
+    ) -> ModelCheckEvidence {
+        let forced = request.forced_call_as_structured_output();
         let format = forced.as_ref().unwrap_or(request).format.as_deref();
-        let mut detector = format.and_then(FreeTextDetector::new);
+        let mut detector = format.and_then(UnconstrainedStringDetector::new);
         if let (Some(detector), Some(prefix)) = (&mut detector, &request.prefix) {
-            detector.accept(prefix.text.as_bytes());
+            detector.consume_bytes(prefix.text.as_bytes());
         }
         let score = |it: RecoveredToken| {
             let is_free = detector.as_mut().is_some_and(|detector| {
-                let is_free =
-                    detector.allows_all(it.plausible.iter().map(|piece| &piece.bytes[..]));
-                detector.accept(&it.piece.bytes);
+                let is_free = detector.allows_all_as_string_content(
+                    it.plausible.iter().map(|piece| &piece.bytes[..]),
+                );
+                detector.consume_bytes(&it.piece.bytes);
                 is_free
             });
-            ScoredToken {
+            TokenWithCandidates {
                 token: it.piece.id,
                 candidates: it.candidates,
                 is_constrained: format.is_some() && !is_free,
             }
         };
-        let scored: Vec<ScoredToken> = self.tokens.into_iter().map(score).collect();
+        let scored: Vec<TokenWithCandidates> = self.tokens.into_iter().map(score).collect();
         let tested = || scored.iter().filter(|it| !it.is_constrained);
         let (log_likelihood_ratio, discrepancy) = log_likelihood_ratio(&scored, &request.sampling);
         // Without tools, no token stands for a call.
         let invented_calls = if request.tools.is_none() { answer.calls.len() } else { 0 };
-        AnswerEvidence {
+        ModelCheckEvidence {
             tokens: tested().count() + invented_calls,
             impossible_tokens: invented_calls
                 + tested()
-                    .filter(|it| !is_possible(it.token, &it.candidates, &request.sampling))
+                    .filter(|it| !could_sample_token(it.token, &it.candidates, &request.sampling))
                     .count(),
             log_likelihood_ratio,
             discrepancy,

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use llguidance::api::TopLevelGrammar;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory};
@@ -13,15 +13,15 @@ use serde_json::{Value, json};
 use crate::vocabulary::Vocabulary;
 
 /// Token trie of a vocabulary, from which constraints are compiled. Built once per model and shared by all requests.
-pub(super) struct ConstraintFactory(ParserFactory);
+pub(super) struct GrammarConstraintFactory(ParserFactory);
 
-impl fmt::Debug for ConstraintFactory {
+impl fmt::Debug for GrammarConstraintFactory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConstraintFactory").finish_non_exhaustive()
     }
 }
 
-impl ConstraintFactory {
+impl GrammarConstraintFactory {
     /// Builds the token trie for `vocabulary`.
     ///
     /// # Errors
@@ -46,21 +46,24 @@ impl ConstraintFactory {
     ///
     /// # Errors
     /// If the schema uses unsupported features, or `format` is a grammar.
-    pub(super) fn compile(&self, format: &AnswerFormat) -> Result<GrammarConstraint, String> {
+    pub(super) fn compile(
+        &self,
+        format: &StructuredOutputFormat,
+    ) -> Result<GrammarConstraint, String> {
         // Small models pad their output with whitespace if allowed to.
-        compile_format(&self.0, format, false).map(GrammarConstraint)
+        compile_grammar_matcher(&self.0, format, false).map(GrammarConstraint)
     }
 }
 
-fn compile_format(
+fn compile_grammar_matcher(
     factory: &ParserFactory,
-    format: &AnswerFormat,
+    format: &StructuredOutputFormat,
     allows_whitespace: bool,
 ) -> Result<Matcher, String> {
     let mut schema = match format {
-        AnswerFormat::JsonObject => json!({ "type": "object" }),
-        AnswerFormat::JsonSchema(schema) => schema.clone(),
-        AnswerFormat::Grammar(_) => return Err("the built-in engine cannot constrain output with a grammar; grammars require llama.cpp".to_owned()),
+        StructuredOutputFormat::JsonObject => json!({ "type": "object" }),
+        StructuredOutputFormat::JsonSchema(schema) => schema.clone(),
+        StructuredOutputFormat::Grammar(_) => return Err("the built-in engine cannot constrain output with a grammar; grammars require llama.cpp".to_owned()),
     };
     if let Value::Object(schema) = &mut schema {
         schema.insert("x-guidance".to_owned(), json!({ "whitespace_flexible": allows_whitespace }));
@@ -72,18 +75,21 @@ fn compile_format(
 /// Follows structured output byte by byte, to find the positions at which any engine's grammar left the model free.
 ///
 /// Grammars for the same schema differ in whitespace and escapes, so only the inside of a string qualifies.
-pub(super) struct FreeTextDetector(Matcher);
+pub(super) struct UnconstrainedStringDetector(Matcher);
 
-impl FreeTextDetector {
+impl UnconstrainedStringDetector {
     /// Starts at the beginning of an answer; `None` if `format` cannot be compiled.
-    pub(super) fn new(format: &AnswerFormat) -> Option<Self> {
+    pub(super) fn new(format: &StructuredOutputFormat) -> Option<Self> {
         let mut factory = ParserFactory::new_simple(&ApproximateTokEnv::single_byte_env()).ok()?;
         factory.quiet();
-        compile_format(&factory, format, true).ok().map(Self)
+        compile_grammar_matcher(&factory, format, true).ok().map(Self)
     }
 
     /// Whether each of `continuations` may come next, as part of a string that no pattern restricts.
-    pub(super) fn allows_all<'c>(&mut self, continuations: impl Iterator<Item = &'c [u8]>) -> bool {
+    pub(super) fn allows_all_as_string_content<'c>(
+        &mut self,
+        continuations: impl Iterator<Item = &'c [u8]>,
+    ) -> bool {
         let is_plain = |byte: &u8| *byte >= b' ' && !b"\"\\".contains(byte);
         continuations.chain([&b"~ z"[..]]).all(|bytes| {
             let tokens: Vec<u32> = bytes.iter().copied().map(u32::from).collect();
@@ -94,7 +100,7 @@ impl FreeTextDetector {
     }
 
     /// Moves past `bytes`. If the grammar rejects them, no later position is free.
-    pub(super) fn accept(&mut self, bytes: &[u8]) {
+    pub(super) fn consume_bytes(&mut self, bytes: &[u8]) {
         let _ = self.0.consume_tokens(&bytes.iter().copied().map(u32::from).collect::<Vec<_>>());
     }
 }
@@ -148,7 +154,7 @@ mod tests {
     use crate::metadata::GgufMetadata;
 
     /// Builds a vocabulary of EOS, the 256 bytes and a few longer tokens.
-    fn index() -> (ConstraintFactory, Vocabulary) {
+    fn index() -> (GrammarConstraintFactory, Vocabulary) {
         let bytes = (0..256).map(|byte| format!("<0x{byte:02X}>"));
         let words = ["\",\"", "{\"", "\":", "}}", "true", "nul", "12"];
         let texts = std::iter::once("</s>".to_owned()).chain(bytes);
@@ -164,7 +170,7 @@ mod tests {
         let entries: BTreeMap<String, Entry> =
             entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         let vocabulary = Vocabulary::from_metadata(GgufMetadata(&entries)).unwrap();
-        (ConstraintFactory::new(&vocabulary).unwrap(), vocabulary)
+        (GrammarConstraintFactory::new(&vocabulary).unwrap(), vocabulary)
     }
 
     fn schemas() -> impl Strategy<Value = Value> {
@@ -208,7 +214,7 @@ mod tests {
             preferences in vec(any::<f32>().prop_filter("a number", |it| it.is_finite()), 264..=264),
         ) {
             let (index, vocabulary) = index();
-            let format = AnswerFormat::JsonSchema(schema.clone());
+            let format = StructuredOutputFormat::JsonSchema(schema.clone());
             let mut constraint = index.compile(&format).unwrap();
             let mut text = Vec::new();
             loop {

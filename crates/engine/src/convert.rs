@@ -18,8 +18,8 @@ use candle_core::{DType, Device, Tensor};
 use serde::Deserialize;
 use serde_json::Value as Json;
 
-use crate::convert::writer::{PlannedTensor, pad_to_alignment, write_header};
-use crate::embedding::{self, POOLING_RANK, bert_metadata, read_file};
+use crate::convert::writer::{TensorHeaderEntry, pad_to_alignment, write_gguf_header};
+use crate::embedding::{self, POOLING_RANK, bert_config_to_gguf_metadata, read_file};
 use crate::gguf::Value;
 use crate::model::file_type_code;
 
@@ -72,7 +72,7 @@ const DECODER_NAMES: [(&str, &str); 14] = [
     ("mlp.down_proj", "ffn_down"),
 ];
 
-type MetadataEntries = BTreeMap<String, Value>;
+type GgufMetadataEntries = BTreeMap<String, Value>;
 type ConvertError = Box<dyn Error + Send + Sync>;
 
 /// Whether `name` is a top-level safetensors weight file: `model.safetensors` or a `model-*` shard.
@@ -151,14 +151,14 @@ pub(crate) fn convert_to_gguf(
     metadata.insert("general.quantization_version".to_owned(), 2.into());
     let layers = tensors.iter().filter(|it| it.name.ends_with(".ffn_down.weight")).count();
     let has_output = tensors.iter().any(|it| it.name == "output.weight");
-    let plan = |it: &SourceTensor| PlannedTensor {
+    let plan = |it: &SourceTensor| TensorHeaderEntry {
         name: it.name.clone(),
         dimensions: it.dimensions.clone(),
         format: choose_tensor_type(it, quantization, layers, has_output),
     };
     let planned: Vec<_> = tensors.iter().map(plan).collect();
     let mut file = BufWriter::new(File::create(output)?);
-    write_header(&mut file, &metadata, &planned)?;
+    write_gguf_header(&mut file, &metadata, &planned)?;
     for (source, planned) in tensors.iter().zip(&planned) {
         source
             .write(planned.format, &mut file)
@@ -306,13 +306,14 @@ fn read_json(dir: &Path, name: &str) -> Result<Json, String> {
 
 fn read_encoder_model(
     model_dir: &Path,
-) -> Result<(MetadataEntries, Vec<SourceTensor>), ConvertError> {
+) -> Result<(GgufMetadataEntries, Vec<SourceTensor>), ConvertError> {
     let config = read_json(model_dir, "config.json")?;
     let is_reranker = config["architectures"][0] == "BertForSequenceClassification";
     let pooling = if is_reranker { POOLING_RANK } else { embedding::read_pooling_type(model_dir)? };
-    let mut metadata = bert_metadata(config.to_string().as_bytes(), pooling)?;
+    let mut metadata = bert_config_to_gguf_metadata(config.to_string().as_bytes(), pooling)?;
     let mut tensors = read_tensors(model_dir, |name| {
-        Ok(embedding::gguf_name(name).filter(|name| is_reranker || !name.starts_with("cls.")))
+        Ok(embedding::hf_to_gguf_tensor_name(name)
+            .filter(|name| is_reranker || !name.starts_with("cls.")))
     })?;
     // GGUF has one context length, the size of the position table. Models are often trained on shorter inputs.
     let trained = read_json(model_dir, "sentence_bert_config.json")?["max_seq_length"].as_u64();
@@ -362,7 +363,7 @@ struct DecoderConfig {
 fn read_decoder_model(
     folder: &Path,
     architecture: &str,
-) -> Result<(MetadataEntries, Vec<SourceTensor>), ConvertError> {
+) -> Result<(GgufMetadataEntries, Vec<SourceTensor>), ConvertError> {
     let config: DecoderConfig = serde_json::from_value(read_json(folder, "config.json")?)
         .map_err(|error| format!("config.json: {error}"))?;
     if let Some(activation) = config.hidden_act.as_deref().filter(|it| *it != "silu") {
@@ -379,7 +380,7 @@ fn read_decoder_model(
             return Ok(None);
         }
         Ok(Some(
-            decoder_gguf_name(name)
+            decoder_tensor_gguf_name(name)
                 .ok_or_else(|| format!("tensor {name:.100} is not supported"))?,
         ))
     })?;
@@ -440,14 +441,14 @@ fn read_decoder_model(
         }
         Some(other) => return Err(format!("the rope scaling {other:.32} is not supported").into()),
     }
-    let mut metadata: MetadataEntries =
+    let mut metadata: GgufMetadataEntries =
         entries.into_iter().map(|(key, value)| (format!("{architecture}.{key}"), value)).collect();
     metadata.insert("general.architecture".to_owned(), architecture.into());
     metadata.extend(tokenizer::bpe_metadata(folder, vocabulary_size(&tensors)?)?);
     Ok((metadata, tensors))
 }
 
-fn decoder_gguf_name(name: &str) -> Option<String> {
+fn decoder_tensor_gguf_name(name: &str) -> Option<String> {
     let (module, kind) = name.rsplit_once('.')?;
     let (prefix, module) = match module.strip_prefix("model.layers.") {
         Some(rest) => {

@@ -9,7 +9,9 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bizra_domain::embedding::{Embed, EmbedError, EmbedderId, l2_normalize, validate_text};
+use bizra_domain::embedding::{
+    Embed, EmbedError, EmbedderId, l2_normalize, validate_text_to_embed,
+};
 use bizra_domain::inference::BackendError;
 use bizra_domain::inference::answer::GenerationEndEvent;
 use bizra_domain::inference::task::{EmbedOrRerankInput, EncoderOutputVector};
@@ -28,7 +30,7 @@ use crate::threads::thread_count;
 mod bert;
 pub(crate) mod tokenizer_file;
 
-pub(crate) use bert::gguf_name;
+pub(crate) use bert::hf_to_gguf_tensor_name;
 
 /// Embedder version. Increment it whenever a code change alters the embedding of any text.
 const VERSION: u32 = 1;
@@ -77,13 +79,13 @@ pub struct EmbedderLoadError {
 
 /// Whether a GGUF file is a BERT encoder that the built-in engine can run. The file must embed `tokenizer.json`; GGUF
 /// files from other converters keep too little of the tokenizer.
-pub(crate) fn is_encoder(metadata: GgufMetadata<'_>) -> bool {
+pub(crate) fn is_supported_bert_encoder(metadata: GgufMetadata<'_>) -> bool {
     metadata.get_str("general.architecture") == Ok(Some("bert"))
         && metadata.0.contains_key(TOKENIZER_KEY)
 }
 
 /// A loaded embedding or rerank model.
-pub(crate) struct Encoder {
+pub(crate) struct BertEncoderModel {
     tokenizer: Tokenizer,
     /// Copy of `tokenizer` that truncates inputs to the context length.
     truncating: Tokenizer,
@@ -91,8 +93,8 @@ pub(crate) struct Encoder {
     network: Bert,
 }
 
-impl Encoder {
-    /// Loads a GGUF file for which [`is_encoder`] holds.
+impl BertEncoderModel {
+    /// Loads a GGUF file for which [`is_supported_bert_encoder`] holds.
     pub(crate) fn from_gguf(content: &ModelBytes<'_>) -> Result<Self, String> {
         let header = content.header().map_err(|error| error.to_string())?;
         let metadata = GgufMetadata(&header.metadata);
@@ -117,28 +119,30 @@ impl Encoder {
 
     /// Loads a Hugging Face model directory that contains the [`ENCODER_FILES`].
     pub(crate) fn from_dir(dir: &Path) -> Result<Self, String> {
-        let shape = read_hyperparameters(GgufMetadata(&read_config_metadata(dir)?))
+        let shape = read_hyperparameters(GgufMetadata(&read_config_as_gguf_metadata(dir)?))
             .map_err(|error| format!("config.json: {error}"))?;
         let tokenizer = read_file(dir, "tokenizer.json", TOKENIZER_BYTES_MAX)?;
         let weights = read_file(dir, "model.safetensors", WEIGHTS_BYTES_MAX)?;
         let tensors = candle_core::safetensors::load_buffer(&weights, &Device::Cpu);
         let tensors = tensors.map_err(|error| format!("model.safetensors: {error}"))?;
-        let tensors =
-            tensors.into_iter().filter_map(|(name, tensor)| Some((gguf_name(&name)?, tensor)));
+        let tensors = tensors
+            .into_iter()
+            .filter_map(|(name, tensor)| Some((hf_to_gguf_tensor_name(&name)?, tensor)));
         Self::new(&shape, SEQUENCE_TOKENS_MAX.min(shape.positions), &tokenizer, tensors.collect())
     }
 
     /// Returns the GGUF metadata equivalent to the model in `model_dir`.
     pub(crate) fn metadata_from_dir(model_dir: &Path) -> Result<BTreeMap<String, Value>, String> {
-        let mut metadata = read_config_metadata(model_dir)?;
-        let context = Self::validate_metadata(GgufMetadata(&metadata))?.min(SEQUENCE_TOKENS_MAX);
+        let mut metadata = read_config_as_gguf_metadata(model_dir)?;
+        let context =
+            Self::validated_context_length(GgufMetadata(&metadata))?.min(SEQUENCE_TOKENS_MAX);
         metadata.insert("bert.context_length".to_owned(), context.into());
         metadata.insert("general.name".to_owned(), model_label_from_dir(model_dir).as_str().into());
         Ok(metadata)
     }
 
     /// Checks the hyperparameters, and returns the context length in tokens.
-    pub(crate) fn validate_metadata(metadata: GgufMetadata<'_>) -> Result<usize, String> {
+    pub(crate) fn validated_context_length(metadata: GgufMetadata<'_>) -> Result<usize, String> {
         read_hyperparameters(metadata).map(|shape| shape.positions)
     }
 
@@ -169,7 +173,7 @@ impl Encoder {
 
     /// Runs an embedding or rerank task on all threads, until `should_stop` returns true. Returns one L2-normalized
     /// `[hidden_size]` embedding, or one raw logit, per input.
-    pub(crate) fn run(
+    pub(crate) fn embed_or_rerank(
         &self,
         task: &EmbedOrRerankInput,
         should_stop: &(dyn Fn() -> bool + Sync),
@@ -250,18 +254,18 @@ impl Encoder {
 
 /// In-process text embedding model for similarity search in the pattern memory, loaded from a Hugging Face model
 /// directory.
-pub struct ModelEmbedder {
+pub struct InProcessBertEmbedder {
     id: EmbedderId,
-    encoder: Encoder,
+    encoder: BertEncoderModel,
 }
 
-impl fmt::Debug for ModelEmbedder {
+impl fmt::Debug for InProcessBertEmbedder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ModelEmbedder").field("id", &self.id).finish_non_exhaustive()
     }
 }
 
-impl ModelEmbedder {
+impl InProcessBertEmbedder {
     /// Loads the model in `model_dir`. Its id combines the directory name and a digest of the files, so different weights
     /// give a different embedder. Blocks while it reads up to hundreds of megabytes.
     ///
@@ -275,7 +279,7 @@ impl ModelEmbedder {
     }
 
     fn load_from_dir(model_dir: &Path) -> Result<Self, String> {
-        let encoder = Encoder::from_dir(model_dir)?;
+        let encoder = BertEncoderModel::from_dir(model_dir)?;
         let mut digest = blake3::Hasher::new();
         for name in ENCODER_FILES {
             let bytes = read_file(model_dir, name, WEIGHTS_BYTES_MAX)?;
@@ -295,14 +299,14 @@ impl ModelEmbedder {
     }
 }
 
-impl Embed for ModelEmbedder {
+impl Embed for InProcessBertEmbedder {
     fn id(&self) -> &EmbedderId {
         &self.id
     }
 
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
         let failed = |error: &dyn fmt::Display| EmbedError::Failed(error.to_string());
-        let pieces = self.encoder.truncating.encode_fast(validate_text(text)?, true);
+        let pieces = self.encoder.truncating.encode_fast(validate_text_to_embed(text)?, true);
         let pieces = pieces.map_err(|error| failed(&error))?;
         let pooled = self.encoder.network.forward(&[pieces]).map_err(|error| failed(&error))?;
         let sums: Vec<f64> = pooled.into_iter().flatten().map(f64::from).collect();
@@ -331,7 +335,7 @@ struct BertConfig {
 }
 
 /// Converts the `config.json` of a BERT model to GGUF metadata.
-pub(crate) fn bert_metadata(
+pub(crate) fn bert_config_to_gguf_metadata(
     config: &[u8],
     pooling: usize,
 ) -> Result<BTreeMap<String, Value>, String> {
@@ -364,9 +368,10 @@ pub(crate) fn bert_metadata(
     Ok(entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-fn read_config_metadata(dir: &Path) -> Result<BTreeMap<String, Value>, String> {
+fn read_config_as_gguf_metadata(dir: &Path) -> Result<BTreeMap<String, Value>, String> {
     let config = read_file(dir, "config.json", CONFIG_BYTES_MAX)?;
-    bert_metadata(&config, read_pooling_type(dir)?).map_err(|error| format!("config.json: {error}"))
+    bert_config_to_gguf_metadata(&config, read_pooling_type(dir)?)
+        .map_err(|error| format!("config.json: {error}"))
 }
 
 /// Reads the hyperparameters, within bounds that keep a malicious file from exhausting memory.

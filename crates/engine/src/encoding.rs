@@ -125,7 +125,7 @@ impl TokenizerModel {
 }
 
 /// Checks that a per-token array, if present, has one element per token.
-pub(super) fn check_array_length(
+pub(super) fn check_one_entry_per_token(
     key: &'static str,
     actual_len: Option<usize>,
     token_count: usize,
@@ -202,7 +202,7 @@ pub(super) fn load_sentence_piece(
 ) -> Result<(TokenizerModel, bool), VocabularyError> {
     let key = "tokenizer.ggml.scores";
     let scores = require_metadata_value(metadata.get_floats(key), key)?;
-    check_array_length(key, Some(scores.len()), token_texts.len())?;
+    check_one_entry_per_token(key, Some(scores.len()), token_texts.len())?;
     let mut bytes = Box::new([None; 256]);
     let mut tokens = HashMap::new();
     for ((token, text), id) in (0..).zip(token_texts).zip(0_usize..) {
@@ -261,13 +261,13 @@ fn sentence_piece_merge(
     };
     let joint = |a: &TokenSpan, b: &TokenSpan| {
         let token = *tokens.get(&text[a.start..b.start + b.len])?;
-        Some(MergeRule { rank: rank_from_score(scores[token as usize]), token })
+        Some(MergeRule { rank: merge_rank_from_score(scores[token as usize]), token })
     };
     merge_symbols(text.char_indices().map(symbol).collect(), joint)
 }
 
 /// Maps a score to a merge rank: the higher the score, the lower the rank.
-fn rank_from_score(score: f32) -> u64 {
+fn merge_rank_from_score(score: f32) -> u64 {
     let bits = score.to_bits();
     // Flipping all bits of a negative float and the sign bit of a positive one makes the bits sort like the values.
     let rising = if bits >> 31 == 1 { !bits } else { bits | 1 << 31 };
@@ -281,6 +281,10 @@ mod tests {
     #[test]
     fn a_score_orders_as_its_number_does() {
         let scores = [f32::INFINITY, 3.5, 1e-9, 0.0, -0.5, -1e9, f32::NEG_INFINITY];
-        assert!(scores.windows(2).all(|pair| rank_from_score(pair[0]) < rank_from_score(pair[1])));
+        assert!(
+            scores
+                .windows(2)
+                .all(|pair| merge_rank_from_score(pair[0]) < merge_rank_from_score(pair[1]))
+        );
     }
 }

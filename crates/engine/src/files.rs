@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use bizra_domain::model_store::GgufShardName;
 
-use crate::gguf::{GgufHeader, HeaderError, Value, read_metadata};
+use crate::gguf::{GgufHeader, GgufHeaderError, Value, read_metadata};
 use crate::metadata::GgufMetadata;
 use crate::model::LoadErrorKind;
 
@@ -138,7 +138,7 @@ impl ModelBytes<'_> {
             for (name, mut entry) in tensors {
                 entry.offset += start + data_offset;
                 if whole.tensors.insert(name.clone(), entry).is_some() {
-                    return Err(HeaderError::Duplicate(format!("tensor {name}")).into());
+                    return Err(GgufHeaderError::Duplicate(format!("tensor {name}")).into());
                 }
             }
             start += bytes;

@@ -55,7 +55,7 @@ pub fn generate(
     should_stop: &dyn Fn() -> bool,
 ) -> Result<GenerationResult, BackendError> {
     let started = Instant::now();
-    let forced = request.required_tool_call_as_json_schema();
+    let forced = request.forced_call_as_structured_output();
     let is_call = forced.is_some();
     let request = forced.as_ref().unwrap_or(request);
     // The text of a forced tool call is not streamed.
@@ -83,7 +83,7 @@ pub fn generate(
     }
     let max_tokens = request
         .max_tokens
-        .saturating_sub(model.count_answer_prefix_tokens(request, prompt.len()))
+        .saturating_sub(model.count_resumed_answer_tokens(request, prompt.len()))
         .min(room);
     let constraint = request.format.as_ref().map(|format| model.compile_constraint(format));
     let mut constraint = constraint.transpose().map_err(bad_request_error)?;
@@ -92,12 +92,12 @@ pub fn generate(
     }
     let seed = match request.sampling.seed {
         Some(seed) => seed,
-        None => getrandom::u64().map_err(backend_failure)?,
+        None => getrandom::u64().map_err(backend_failed_error)?,
     };
     let mut sampler = Sampler::new(&request.sampling, seed);
     sampler.accept(&prompt);
     let vocabulary = model.vocabulary();
-    let mut session = model.session(prompt.len() + max_tokens).map_err(map_forward_error)?;
+    let mut session = model.new_session(prompt.len() + max_tokens).map_err(map_forward_error)?;
     let mut answer = AnswerTextAccumulator {
         stream: StopStringDecoder::new(&request.stop),
         text: String::new(),
@@ -150,7 +150,7 @@ pub fn generate(
             }
         }
         token = [choice.ok_or_else(|| {
-            backend_failure("the model is broken: its logits are NaN or infinite")
+            backend_failed_error("the model is broken: its logits are NaN or infinite")
         })?];
         time_to_first_token.get_or_insert_with(|| started.elapsed());
         // The end-of-generation token counts too, as in llama.cpp.
@@ -285,13 +285,13 @@ pub(super) fn bad_request_error(reason: impl ToString) -> BackendError {
     BackendError::Rejected { backend: BACKEND.to_owned(), status: 400, reason: reason.to_string() }
 }
 
-pub(super) fn backend_failure(reason: impl ToString) -> BackendError {
+pub(super) fn backend_failed_error(reason: impl ToString) -> BackendError {
     BackendError::Failed { backend: BACKEND.to_owned(), reason: reason.to_string() }
 }
 
 pub(super) fn map_forward_error(error: ForwardPassError) -> BackendError {
     match error {
         ForwardPassError::Cancelled => BackendError::Cancelled,
-        other => backend_failure(other),
+        other => backend_failed_error(other),
     }
 }

@@ -26,7 +26,7 @@ const ALIGNMENT_MAX: u64 = 1 << 16;
 
 /// Error parsing a GGUF header.
 #[derive(Debug, thiserror::Error)]
-pub enum HeaderError {
+pub enum GgufHeaderError {
     /// Reading failed.
     #[error("failed to read the GGUF header: {0}")]
     Io(#[from] io::Error),
@@ -169,17 +169,17 @@ impl GgufHeader {
     /// Parses a header from the start of a file of `file_bytes` bytes.
     ///
     /// # Errors
-    /// See [`HeaderError`].
-    pub fn read(source: impl Read, file_bytes: u64) -> Result<Self, HeaderError> {
+    /// See [`GgufHeaderError`].
+    pub fn read(source: impl Read, file_bytes: u64) -> Result<Self, GgufHeaderError> {
         let mut reader = GgufReader::new(source, file_bytes.min(HEADER_BYTES_MAX));
-        let (tensor_count, metadata) = read_preamble(&mut reader)?;
+        let (tensor_count, metadata) = read_tensor_count_and_metadata(&mut reader)?;
         let alignment = read_alignment(&metadata)?;
         let mut tensors = BTreeMap::new();
         for _ in 0..tensor_count {
             let name = reader.read_name()?;
             let entry = reader.read_tensor_info(&name)?;
             if tensors.insert(name.clone(), entry).is_some() {
-                return Err(HeaderError::Duplicate(format!("tensor {name}")));
+                return Err(GgufHeaderError::Duplicate(format!("tensor {name}")));
             }
         }
         // Cannot overflow: the position is at most HEADER_BYTES_MAX.
@@ -192,25 +192,25 @@ impl GgufHeader {
 /// Parses only the metadata, which also works for files with tensor types that only llama.cpp supports.
 ///
 /// # Errors
-/// See [`HeaderError`].
+/// See [`GgufHeaderError`].
 pub fn read_metadata(
     source: impl Read,
     file_bytes: u64,
-) -> Result<BTreeMap<String, Value>, HeaderError> {
+) -> Result<BTreeMap<String, Value>, GgufHeaderError> {
     let mut reader = GgufReader::new(source, file_bytes.min(HEADER_BYTES_MAX));
-    read_preamble(&mut reader).map(|(_, metadata)| metadata)
+    read_tensor_count_and_metadata(&mut reader).map(|(_, metadata)| metadata)
 }
 
 /// Parses the header up to the tensor infos, and returns the tensor count and the metadata.
-fn read_preamble(
+fn read_tensor_count_and_metadata(
     reader: &mut GgufReader<impl Read>,
-) -> Result<(u64, BTreeMap<String, Value>), HeaderError> {
+) -> Result<(u64, BTreeMap<String, Value>), GgufHeaderError> {
     if reader.read_bytes::<4>()? != *b"GGUF" {
-        return Err(HeaderError::NotGguf);
+        return Err(GgufHeaderError::NotGguf);
     }
     let version = reader.u32()?;
     if !(2..=3).contains(&version) {
-        return Err(HeaderError::Version(version));
+        return Err(GgufHeaderError::Version(version));
     }
     let tensor_count = check_limit("the number of tensors", reader.u64()?, TENSORS_MAX)?;
     let entry_count = check_limit("the number of metadata entries", reader.u64()?, ENTRIES_MAX)?;
@@ -220,13 +220,13 @@ fn read_preamble(
         let key = reader.read_name()?;
         let value = reader.read_value(&key)?;
         if metadata.insert(key.clone(), value).is_some() {
-            return Err(HeaderError::Duplicate(format!("metadata {key}")));
+            return Err(GgufHeaderError::Duplicate(format!("metadata {key}")));
         }
     }
     Ok((tensor_count, metadata))
 }
 
-fn read_alignment(metadata: &BTreeMap<String, Value>) -> Result<u64, HeaderError> {
+fn read_alignment(metadata: &BTreeMap<String, Value>) -> Result<u64, GgufHeaderError> {
     let stated = match metadata.get("general.alignment") {
         Some(Value::Integer(stated)) => u64::try_from(*stated).unwrap_or(u64::MAX),
         _ => 32,
@@ -234,7 +234,7 @@ fn read_alignment(metadata: &BTreeMap<String, Value>) -> Result<u64, HeaderError
     if stated.is_power_of_two() && stated <= ALIGNMENT_MAX {
         Ok(stated)
     } else {
-        Err(HeaderError::Alignment(stated))
+        Err(GgufHeaderError::Alignment(stated))
     }
 }
 
@@ -244,16 +244,16 @@ fn check_tensor_bounds(
     tensors: &BTreeMap<String, TensorEntry>,
     data_offset: u64,
     file_bytes: u64,
-) -> Result<(), HeaderError> {
+) -> Result<(), GgufHeaderError> {
     let mut sum = 0_u64;
     for (name, entry) in tensors {
         let end = data_offset.saturating_add(entry.offset).saturating_add(entry.bytes);
         if end > file_bytes {
-            return Err(HeaderError::OutOfBounds { tensor: name.clone(), end, file_bytes });
+            return Err(GgufHeaderError::OutOfBounds { tensor: name.clone(), end, file_bytes });
         }
         sum = sum.saturating_add(entry.bytes);
     }
-    if sum > file_bytes { Err(HeaderError::Overlap) } else { Ok(()) }
+    if sum > file_bytes { Err(GgufHeaderError::Overlap) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -296,7 +296,7 @@ mod tests {
             self
         }
 
-        fn read(&self) -> Result<GgufHeader, HeaderError> {
+        fn read(&self) -> Result<GgufHeader, GgufHeaderError> {
             GgufHeader::read(self.0.as_slice(), self.0.len() as u64)
         }
     }
@@ -331,11 +331,11 @@ mod tests {
 
     #[test]
     fn something_else_is_not_gguf() {
-        assert!(matches!(Bytes(b"PK\x03\x04 zip".to_vec()).read(), Err(HeaderError::NotGguf)));
+        assert!(matches!(Bytes(b"PK\x03\x04 zip".to_vec()).read(), Err(GgufHeaderError::NotGguf)));
         let old = Bytes(b"GGUF".to_vec()).u32(1).zeros(64);
-        assert!(matches!(old.read(), Err(HeaderError::Version(1))));
+        assert!(matches!(old.read(), Err(GgufHeaderError::Version(1))));
         let big_endian = Bytes(b"GGUF".to_vec()).u32(3_u32.swap_bytes()).zeros(64);
-        assert!(matches!(big_endian.read(), Err(HeaderError::Version(_))));
+        assert!(matches!(big_endian.read(), Err(GgufHeaderError::Version(_))));
     }
 
     #[test]
@@ -352,27 +352,27 @@ mod tests {
     fn absurd_counts_are_refused_before_anything_is_allocated() {
         for (tensors, entries) in [(u64::MAX, 0), (0, u64::MAX), (1 << 40, 1 << 40)] {
             let error = Bytes::header(tensors, entries).zeros(64).read().unwrap_err();
-            assert!(matches!(error, HeaderError::LimitExceeded { .. }), "{error}");
+            assert!(matches!(error, GgufHeaderError::LimitExceeded { .. }), "{error}");
         }
         let text = Bytes::header(0, 1).u64(u64::MAX).zeros(64).read();
-        assert!(matches!(text, Err(HeaderError::Truncated { .. })));
+        assert!(matches!(text, Err(GgufHeaderError::Truncated { .. })));
         let array = Bytes::header(0, 1).text("a").u32(9).u32(8).u64(u64::MAX).zeros(64).read();
-        assert!(matches!(array, Err(HeaderError::LimitExceeded { .. })));
+        assert!(matches!(array, Err(GgufHeaderError::LimitExceeded { .. })));
         let lie = Bytes::header(0, 1).text("a").u32(9).u32(8).u64(1 << 20).zeros(64).read();
-        assert!(matches!(lie, Err(HeaderError::Truncated { .. })));
+        assert!(matches!(lie, Err(GgufHeaderError::Truncated { .. })));
     }
 
     #[test]
     fn arrays_of_arrays_are_refused() {
         let nested = Bytes::header(0, 1).text("a").u32(9).u32(9).u64(1).zeros(64).read();
-        assert!(matches!(nested, Err(HeaderError::ValueType { code: 9, .. })));
+        assert!(matches!(nested, Err(GgufHeaderError::ValueType { code: 9, .. })));
     }
 
     #[test]
     fn an_alignment_of_zero_is_refused() {
         for alignment in [0, 3, 1 << 20] {
             let entry = Bytes::header(0, 1).text("general.alignment").u32(4).u32(alignment);
-            assert!(matches!(entry.zeros(64).read(), Err(HeaderError::Alignment(_))));
+            assert!(matches!(entry.zeros(64).read(), Err(GgufHeaderError::Alignment(_))));
         }
     }
 
@@ -381,7 +381,7 @@ mod tests {
         for dimensions in [&[][..], &[0, 4], &[1 << 62, 1 << 62], &[u64::MAX, 2], &[33, 2]] {
             let tensor = Bytes::header(1, 0).tensor("w", dimensions, 8, 0).zeros(512);
             let error = tensor.read().unwrap_err();
-            assert!(matches!(error, HeaderError::Dimensions { .. }), "{dimensions:?}: {error}");
+            assert!(matches!(error, GgufHeaderError::Dimensions { .. }), "{dimensions:?}: {error}");
         }
     }
 
@@ -389,7 +389,7 @@ mod tests {
     fn tensors_outside_the_file_are_refused() {
         for offset in [1 << 10, u64::MAX - 8] {
             let tensor = Bytes::header(1, 0).tensor("w", &[32], 0, offset).zeros(512);
-            assert!(matches!(tensor.read(), Err(HeaderError::OutOfBounds { .. })));
+            assert!(matches!(tensor.read(), Err(GgufHeaderError::OutOfBounds { .. })));
         }
     }
 
@@ -397,13 +397,13 @@ mod tests {
     fn many_tensors_in_one_place_are_refused() {
         let bytes = (0..9)
             .fold(Bytes::header(9, 0), |bytes, n| bytes.tensor(&format!("w{n}"), &[32, 16], 0, 0));
-        assert!(matches!(bytes.zeros(2200).read(), Err(HeaderError::Overlap)));
+        assert!(matches!(bytes.zeros(2200).read(), Err(GgufHeaderError::Overlap)));
     }
 
     #[test]
     fn a_repeated_name_is_refused() {
         let entries = Bytes::header(0, 2).text("a").u32(4).u32(1).text("a").u32(4).u32(2);
-        assert!(matches!(entries.zeros(64).read(), Err(HeaderError::Duplicate(_))));
+        assert!(matches!(entries.zeros(64).read(), Err(GgufHeaderError::Duplicate(_))));
     }
 
     #[test]

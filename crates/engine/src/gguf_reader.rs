@@ -4,7 +4,7 @@ use std::io::Read;
 
 use candle_core::quantized::GgmlDType;
 
-use crate::gguf::{HeaderError, TensorEntry, Value};
+use crate::gguf::{GgufHeaderError, TensorEntry, Value};
 
 /// Maximum array elements in all metadata. A 256 Ki vocabulary needs 1.3 million.
 const ELEMENTS_MAX: u64 = 8 << 20;
@@ -34,50 +34,50 @@ impl<R: Read> GgufReader<R> {
     }
 
     /// Advances the position by `bytes`, failing beyond the end. Every read is bounds-checked here.
-    fn advance(&mut self, bytes: u64) -> Result<(), HeaderError> {
+    fn advance(&mut self, bytes: u64) -> Result<(), GgufHeaderError> {
         if bytes > self.end - self.at {
-            return Err(HeaderError::Truncated { at: self.end });
+            return Err(GgufHeaderError::Truncated { at: self.end });
         }
         self.at += bytes;
         Ok(())
     }
 
-    pub(super) fn read_bytes<const N: usize>(&mut self) -> Result<[u8; N], HeaderError> {
+    pub(super) fn read_bytes<const N: usize>(&mut self) -> Result<[u8; N], GgufHeaderError> {
         self.advance(N as u64)?;
         let mut bytes = [0; N];
         self.source.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, HeaderError> {
+    pub(super) fn u32(&mut self) -> Result<u32, GgufHeaderError> {
         self.read_bytes().map(u32::from_le_bytes)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, HeaderError> {
+    pub(super) fn u64(&mut self) -> Result<u64, GgufHeaderError> {
         self.read_bytes().map(u64::from_le_bytes)
     }
 
     /// Reads a length-prefixed string. Invalid UTF-8, which some vocabularies contain, becomes U+FFFD.
-    fn read_string(&mut self) -> Result<String, HeaderError> {
+    fn read_string(&mut self) -> Result<String, GgufHeaderError> {
         let bytes = self.u64()?;
         self.advance(bytes)?;
         let mut text = Vec::new();
         // `advance` bounded it; `take` keeps a source that is longer than stated from being read.
         self.source.by_ref().take(bytes).read_to_end(&mut text)?;
         if text.len() as u64 != bytes {
-            return Err(HeaderError::Truncated { at: self.at });
+            return Err(GgufHeaderError::Truncated { at: self.at });
         }
         Ok(String::from_utf8(text)
             .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
     }
 
-    pub(super) fn read_name(&mut self) -> Result<String, HeaderError> {
+    pub(super) fn read_name(&mut self) -> Result<String, GgufHeaderError> {
         let name = self.read_string()?;
         check_limit("the length of a name", name.len() as u64, NAME_BYTES_MAX)?;
         Ok(name)
     }
 
-    pub(super) fn read_value(&mut self, key: &str) -> Result<Value, HeaderError> {
+    pub(super) fn read_value(&mut self, key: &str) -> Result<Value, GgufHeaderError> {
         let code = self.u32()?;
         Ok(match code {
             6 => Value::Float(f64::from(f32::from_bits(self.u32()?))),
@@ -89,7 +89,7 @@ impl<R: Read> GgufReader<R> {
         })
     }
 
-    fn read_integer(&mut self, key: &str, code: u32) -> Result<i128, HeaderError> {
+    fn read_integer(&mut self, key: &str, code: u32) -> Result<i128, GgufHeaderError> {
         Ok(match code {
             0 | 7 => u8::from_le_bytes(self.read_bytes()?).into(),
             1 => i8::from_le_bytes(self.read_bytes()?).into(),
@@ -99,12 +99,12 @@ impl<R: Read> GgufReader<R> {
             5 => i32::from_le_bytes(self.read_bytes()?).into(),
             10 => self.u64()?.into(),
             11 => i64::from_le_bytes(self.read_bytes()?).into(),
-            _ => return Err(HeaderError::ValueType { key: key.to_owned(), code }),
+            _ => return Err(GgufHeaderError::ValueType { key: key.to_owned(), code }),
         })
     }
 
     /// Reads an array value. Vectors grow as elements are read, so a bogus count allocates nothing.
-    fn read_array(&mut self, key: &str) -> Result<Value, HeaderError> {
+    fn read_array(&mut self, key: &str) -> Result<Value, GgufHeaderError> {
         let code = self.u32()?;
         let count = self.u64()?;
         self.elements = self.elements.saturating_add(count);
@@ -126,7 +126,7 @@ impl<R: Read> GgufReader<R> {
         })
     }
 
-    pub(super) fn read_tensor_info(&mut self, name: &str) -> Result<TensorEntry, HeaderError> {
+    pub(super) fn read_tensor_info(&mut self, name: &str) -> Result<TensorEntry, GgufHeaderError> {
         let count = self.u32()?;
         check_limit("the number of dimensions", count.into(), DIMENSIONS_MAX.into())?;
         let stored = (0..count).map(|_| self.u64()).collect::<Result<Vec<_>, _>>()?;
@@ -135,20 +135,20 @@ impl<R: Read> GgufReader<R> {
         let (_, format) = GGML_TYPES
             .into_iter()
             .find(|(known, _)| *known == code)
-            .ok_or_else(|| HeaderError::TensorType { tensor: name.to_owned(), code })?;
-        let bytes = tensor_bytes(&stored, format);
+            .ok_or_else(|| GgufHeaderError::TensorType { tensor: name.to_owned(), code })?;
+        let bytes = tensor_size_bytes(&stored, format);
         let dimensions = stored.iter().rev().map(|&dimension| usize::try_from(dimension).ok());
         match (bytes, dimensions.collect()) {
             (Some(bytes), Some(dimensions)) => {
                 Ok(TensorEntry { dimensions, format, offset, bytes })
             }
-            _ => Err(HeaderError::Dimensions { tensor: name.to_owned(), dimensions: stored }),
+            _ => Err(GgufHeaderError::Dimensions { tensor: name.to_owned(), dimensions: stored }),
         }
     }
 }
 
 /// Returns a tensor's size in bytes, or `None` if its `dimensions` (innermost first) are invalid.
-fn tensor_bytes(dimensions: &[u64], format: GgmlDType) -> Option<u64> {
+fn tensor_size_bytes(dimensions: &[u64], format: GgmlDType) -> Option<u64> {
     let block = format.block_size() as u64;
     if !dimensions.first()?.is_multiple_of(block) {
         return None;
@@ -180,9 +180,9 @@ pub(super) fn check_limit(
     limit_name: &'static str,
     value: u64,
     max: u64,
-) -> Result<u64, HeaderError> {
+) -> Result<u64, GgufHeaderError> {
     if value > max {
-        Err(HeaderError::LimitExceeded { what: limit_name, value, max })
+        Err(GgufHeaderError::LimitExceeded { what: limit_name, value, max })
     } else {
         Ok(value)
     }

@@ -41,8 +41,8 @@ pub(super) fn build_jinja_environment(
     environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build()?);
     environment.set_fuel(Some(FUEL));
     environment.set_auto_escape_callback(|_| AutoEscape::Custom("control tokens".into()));
-    environment.set_formatter(write_escaped);
-    environment.set_unknown_method_callback(call_method);
+    environment.set_formatter(write_value_escaping_untrusted);
+    environment.set_unknown_method_callback(call_python_method);
     environment.add_filter(LITERAL_FILTER, |text: String| Value::from_safe_string(text));
     // `safe` refers to HTML, and must not exempt text from control token escaping.
     environment.add_filter("safe", |value: Value| value);
@@ -116,7 +116,11 @@ fn unescape_char(letter: char) -> Option<char> {
     byte.is_ascii_graphic().then_some(char::from(byte))
 }
 
-fn write_escaped(out: &mut Output<'_>, _: &mut State<'_, '_>, value: &Value) -> Result<(), Error> {
+fn write_value_escaping_untrusted(
+    out: &mut Output<'_>,
+    _: &mut State<'_, '_>,
+    value: &Value,
+) -> Result<(), Error> {
     let text = value.to_string();
     let is_ours = value.is_safe() || value.kind() == ValueKind::Number;
     out.write_str(&if is_ours { text } else { escape_message_text(&text) }).map_err(Error::from)
@@ -124,7 +128,7 @@ fn write_escaped(out: &mut Output<'_>, _: &mut State<'_, '_>, value: &Value) -> 
 
 /// Calls a Python method on `value`. Methods of a safe (trusted template) string return safe strings, with their
 /// arguments escaped.
-fn call_method(
+fn call_python_method(
     state: &mut State<'_, '_>,
     value: &Value,
     name: &str,
@@ -158,7 +162,7 @@ fn replace_filter(
     value: &Value,
     args: Rest<Value>,
 ) -> Result<Value, Error> {
-    call_method(state, value, "replace", &args)
+    call_python_method(state, value, "replace", &args)
 }
 
 fn is_iterable(value: &Value) -> bool {
@@ -176,7 +180,7 @@ fn to_json(value: &Value, _layout: Rest<ValueOrKwargs>) -> Result<String, Error>
 fn preprocess_template(source: &str) -> String {
     let mut out = String::with_capacity(2 * source.len());
     let mut rest = source;
-    while let Some(at) = find_tag(rest) {
+    while let Some(at) = find_jinja_tag_start(rest) {
         let (data, code) = rest.split_at(at);
         out.push_str(data);
         rest = match code.as_bytes()[1] {
@@ -198,7 +202,7 @@ fn preprocess_template(source: &str) -> String {
 }
 
 /// Returns the offset of the next `{{`, `{%` or `{#`.
-fn find_tag(text: &str) -> Option<usize> {
+fn find_jinja_tag_start(text: &str) -> Option<usize> {
     let follows = |at: usize| matches!(text.as_bytes().get(at + 1), Some(b'{' | b'%' | b'#'));
     text.match_indices('{').map(|(at, _)| at).find(|at| follows(*at))
 }

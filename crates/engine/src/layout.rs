@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::gguf::GgufHeader;
 use crate::metadata::GgufMetadata;
 use crate::network::Hyperparameters;
-use crate::weights::{WeightsError, architecture, read_hyperparameters};
+use crate::weights::{WeightsError, read_hyperparameters, read_supported_architecture};
 
 /// Name and shape of a tensor that a model of the given architecture is expected to contain.
 struct ExpectedTensor {
@@ -26,11 +26,12 @@ pub(super) fn validate_tensor_layout(
     vocabulary_size: usize,
 ) -> Result<Hyperparameters, WeightsError> {
     let metadata = GgufMetadata(&header.metadata);
-    let architecture = architecture(metadata)?;
+    let architecture = read_supported_architecture(metadata)?;
     let shape = read_hyperparameters(metadata, architecture)?;
     let mut known = BTreeSet::new();
-    let blocks = (0..shape.blocks).flat_map(|index| layer_tensors(index, &shape, architecture));
-    for place in global_tensors(&shape, vocabulary_size).into_iter().chain(blocks) {
+    let blocks =
+        (0..shape.blocks).flat_map(|index| expected_layer_tensors(index, &shape, architecture));
+    for place in expected_non_layer_tensors(&shape, vocabulary_size).into_iter().chain(blocks) {
         match header.tensors.get(&place.name) {
             None if place.is_required => return Err(WeightsError::Missing(place.name)),
             None => continue,
@@ -51,7 +52,10 @@ pub(super) fn validate_tensor_layout(
 }
 
 /// Returns the tensors outside the layers. Without `output.weight`, the LM head is tied to the token embeddings.
-fn global_tensors(shape: &Hyperparameters, vocabulary_size: usize) -> [ExpectedTensor; 4] {
+fn expected_non_layer_tensors(
+    shape: &Hyperparameters,
+    vocabulary_size: usize,
+) -> [ExpectedTensor; 4] {
     let table = vec![vocabulary_size, shape.hidden_size];
     let place = |name: &str, dimensions: Vec<usize>, is_needed| ExpectedTensor {
         name: name.to_owned(),
@@ -68,7 +72,11 @@ fn global_tensors(shape: &Hyperparameters, vocabulary_size: usize) -> [ExpectedT
 
 /// Returns the tensors of layer `index`. Every projection may have a bias, since some models of the llama architecture
 /// do.
-fn layer_tensors(index: usize, shape: &Hyperparameters, architecture: &str) -> Vec<ExpectedTensor> {
+fn expected_layer_tensors(
+    index: usize,
+    shape: &Hyperparameters,
+    architecture: &str,
+) -> Vec<ExpectedTensor> {
     let Hyperparameters {
         hidden_size: width,
         intermediate_size: feed_forward,

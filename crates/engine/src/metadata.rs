@@ -26,7 +26,7 @@ pub struct GgufMetadata<'h>(pub &'h BTreeMap<String, Value>);
 
 impl<'h> GgufMetadata<'h> {
     /// Converts the value at `key` with `read`; `None` if the key is absent.
-    fn read<T>(
+    fn get_converted<T>(
         self,
         key: &str,
         expected: &'static str,
@@ -44,7 +44,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type.
     pub fn get_str(self, key: &str) -> Result<Option<&'h str>, MetadataError> {
-        self.read(key, "a string", |value| match value {
+        self.get_converted(key, "a string", |value| match value {
             Value::Text(text) => Some(text.as_str()),
             _ => None,
         })
@@ -55,7 +55,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type or is out of range.
     pub fn get_usize(self, key: &str) -> Result<Option<usize>, MetadataError> {
-        self.read(key, "an integer from 0 to 4294967295", |value| match value {
+        self.get_converted(key, "an integer from 0 to 4294967295", |value| match value {
             Value::Integer(integer) => u32::try_from(*integer).ok().map(|count| count as usize),
             _ => None,
         })
@@ -66,7 +66,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type or is not finite.
     pub fn get_f64(self, key: &str) -> Result<Option<f64>, MetadataError> {
-        self.read(key, "a finite number", |value| match value {
+        self.get_converted(key, "a finite number", |value| match value {
             Value::Float(float) if float.is_finite() => Some(*float),
             _ => None,
         })
@@ -77,7 +77,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type.
     pub fn get_bool(self, key: &str) -> Result<Option<bool>, MetadataError> {
-        self.read(key, "true or false", |value| match value {
+        self.get_converted(key, "true or false", |value| match value {
             Value::Bool(flag) => Some(*flag),
             _ => None,
         })
@@ -88,7 +88,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type.
     pub fn get_strings(self, key: &str) -> Result<Option<&'h [String]>, MetadataError> {
-        self.read(key, "an array of strings", |value| match value {
+        self.get_converted(key, "an array of strings", |value| match value {
             Value::Texts(texts) => Some(texts.as_slice()),
             _ => None,
         })
@@ -99,7 +99,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type.
     pub fn get_integers(self, key: &str) -> Result<Option<&'h [i64]>, MetadataError> {
-        self.read(key, "an array of integers", |value| match value {
+        self.get_converted(key, "an array of integers", |value| match value {
             Value::Integers(integers) => Some(integers.as_slice()),
             _ => None,
         })
@@ -110,7 +110,7 @@ impl<'h> GgufMetadata<'h> {
     /// # Errors
     /// If the entry has another type.
     pub fn get_floats(self, key: &str) -> Result<Option<&'h [f32]>, MetadataError> {
-        self.read(key, "an array of numbers", |value| match value {
+        self.get_converted(key, "an array of numbers", |value| match value {
             Value::Floats(floats) => Some(floats.as_slice()),
             _ => None,
         })

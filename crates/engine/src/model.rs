@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::model_store::index::model_digest;
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::sha256_hex;
@@ -17,17 +17,17 @@ use sha2::{Digest, Sha256};
 use tracing::warn;
 
 use crate::chat_template::{ChatTemplate, RenderedPrompt, TemplateError};
-use crate::constraint::{ConstraintFactory, GrammarConstraint};
+use crate::constraint::{GrammarConstraint, GrammarConstraintFactory};
 use crate::encoding::VocabularyError;
 use crate::files::{FileSetFingerprint, ModelBytes, model_files};
-use crate::gguf::{GgufHeader, HeaderError};
+use crate::gguf::{GgufHeader, GgufHeaderError};
 use crate::layout;
 use crate::metadata::{GgufMetadata, MetadataError};
 use crate::network::{Hyperparameters, Transformer};
-use crate::peek::model_stem;
+use crate::peek::model_name_from_path;
 use crate::session::{ForwardPassError, InferenceSession};
 use crate::vocabulary::{PromptSegment, Vocabulary};
-use crate::weights::{WeightsError, architecture, read_transformer};
+use crate::weights::{WeightsError, read_supported_architecture, read_transformer};
 
 /// Maximum length of a model name taken from metadata, in characters.
 const NAME_CHARS_MAX: usize = 128;
@@ -61,7 +61,7 @@ impl ModelSource {
 
 /// Cached digest of a model, valid while the fingerprint of its files is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CachedDigest {
+pub struct CachedModelDigest {
     /// Fingerprint of the files when they were hashed; `None` for an embedded model.
     pub stamp: Option<FileSetFingerprint>,
     /// Digest by which envelopes name the model; see [`model_digest`].
@@ -111,7 +111,7 @@ pub enum LoadErrorKind {
     Encoder(String),
     /// Invalid GGUF header.
     #[error("{0}")]
-    Header(#[from] HeaderError),
+    Header(#[from] GgufHeaderError),
     /// Missing or mistyped metadata.
     #[error("{0}")]
     Metadata(#[from] MetadataError),
@@ -128,7 +128,7 @@ impl LoadErrorKind {
     pub(crate) fn is_unsupported(&self) -> bool {
         matches!(
             self,
-            Self::Header(HeaderError::TensorType { .. })
+            Self::Header(GgufHeaderError::TensorType { .. })
                 | Self::Vocabulary(VocabularyError::Kind(_) | VocabularyError::Pretokenizer(_))
                 | Self::Weights(WeightsError::Architecture(_) | WeightsError::Feature(_))
         )
@@ -158,7 +158,7 @@ pub struct EdgeModel {
     vocabulary: Arc<Vocabulary>,
     template: Arc<Result<Option<ChatTemplate>, TemplateError>>,
     /// Compiler of JSON-schema constraints for this vocabulary, built on the first request for structured output.
-    constraint_factory: Arc<OnceLock<Result<ConstraintFactory, String>>>,
+    constraint_factory: Arc<OnceLock<Result<GrammarConstraintFactory, String>>>,
     /// Date that chat templates see; `None` uses the current time.
     template_time: Option<Timestamp>,
 }
@@ -170,10 +170,11 @@ impl EdgeModel {
     /// See [`LoadErrorKind`].
     pub fn load(source: &ModelSource) -> Result<Self, LoadError> {
         let loaded = match source {
-            ModelSource::Path(path) => {
-                ModelBytes::open(path).and_then(|content| load(&content, &model_stem(path)))
+            ModelSource::Path(path) => ModelBytes::open(path)
+                .and_then(|content| load_from_model_bytes(&content, &model_name_from_path(path))),
+            ModelSource::Embedded { name, bytes, .. } => {
+                load_from_model_bytes(&ModelBytes::Memory(bytes), name)
             }
-            ModelSource::Embedded { name, bytes, .. } => load(&ModelBytes::Memory(bytes), name),
         };
         loaded.map_err(|problem| LoadError {
             model: source.display_name(),
@@ -199,10 +200,10 @@ impl EdgeModel {
     /// If the format cannot be enforced.
     pub(super) fn compile_constraint(
         &self,
-        format: &AnswerFormat,
+        format: &StructuredOutputFormat,
     ) -> Result<GrammarConstraint, String> {
         let forms =
-            self.constraint_factory.get_or_init(|| ConstraintFactory::new(&self.vocabulary));
+            self.constraint_factory.get_or_init(|| GrammarConstraintFactory::new(&self.vocabulary));
         forms.as_ref().map_err(Clone::clone)?.compile(format)
     }
 
@@ -216,7 +217,7 @@ impl EdgeModel {
     ///
     /// # Errors
     /// If the KV cache cannot be allocated.
-    pub fn session(&self, capacity: usize) -> Result<InferenceSession<'_>, ForwardPassError> {
+    pub fn new_session(&self, capacity: usize) -> Result<InferenceSession<'_>, ForwardPassError> {
         InferenceSession::new(&self.network, capacity)
     }
 
@@ -257,7 +258,7 @@ impl EdgeModel {
     /// Returns how many of the request's `total_tokens` [`Self::prompt_tokens`] belong to the partial answer that it resumes;
     /// 0 if there is none.
     #[must_use]
-    pub fn count_answer_prefix_tokens(
+    pub fn count_resumed_answer_tokens(
         &self,
         request: &InferenceRequest,
         total_tokens: usize,
@@ -282,8 +283,8 @@ impl EdgeModel {
 /// If a file cannot be read.
 pub fn compute_model_digest(
     source: &ModelSource,
-    cached: Option<&CachedDigest>,
-) -> Result<CachedDigest, LoadErrorKind> {
+    cached: Option<&CachedModelDigest>,
+) -> Result<CachedModelDigest, LoadErrorKind> {
     let (hashes, stamp) = match source {
         ModelSource::Embedded { bytes, digest, .. } => {
             (vec![digest.map_or_else(|| sha256_hex(bytes), str::to_owned)], None)
@@ -296,7 +297,7 @@ pub fn compute_model_digest(
             (model_files(path).iter().map(|it| hash_file(it)).collect::<io::Result<_>>()?, stamp)
         }
     };
-    Ok(CachedDigest { stamp, digest: model_digest(&hashes) })
+    Ok(CachedModelDigest { stamp, digest: model_digest(&hashes) })
 }
 
 fn hash_file(path: &Path) -> io::Result<String> {
@@ -314,7 +315,7 @@ fn hash_file(path: &Path) -> io::Result<String> {
 ///
 /// # Errors
 /// If a file cannot be read.
-pub fn compute_blake3_digest(source: &ModelSource) -> Result<String, LoadErrorKind> {
+pub fn compute_legacy_model_digest(source: &ModelSource) -> Result<String, LoadErrorKind> {
     let hash = match source {
         ModelSource::Embedded { bytes, .. } => blake3::hash(bytes),
         ModelSource::Path(path) => {
@@ -341,7 +342,7 @@ pub(crate) struct SupportedModelHeader {
 pub(crate) fn validate_header(header: &GgufHeader) -> Result<SupportedModelHeader, LoadErrorKind> {
     let metadata = GgufMetadata(&header.metadata);
     // Check the architecture first: an unknown tokenizer usually belongs to one, which is the clearer error.
-    architecture(metadata)?;
+    read_supported_architecture(metadata)?;
     let vocabulary = Vocabulary::from_metadata(metadata)?;
     let shape = layout::validate_tensor_layout(header, vocabulary.size())?;
     let template = metadata
@@ -350,7 +351,10 @@ pub(crate) fn validate_header(header: &GgufHeader) -> Result<SupportedModelHeade
     Ok(SupportedModelHeader { shape, vocabulary, template: template.transpose() })
 }
 
-fn load(content: &ModelBytes<'_>, fallback_name: &str) -> Result<EdgeModel, LoadErrorKind> {
+fn load_from_model_bytes(
+    content: &ModelBytes<'_>,
+    fallback_name: &str,
+) -> Result<EdgeModel, LoadErrorKind> {
     let header = content.header()?;
     let metadata = GgufMetadata(&header.metadata);
     let SupportedModelHeader { shape, vocabulary, template } = validate_header(&header)?;
@@ -358,9 +362,9 @@ fn load(content: &ModelBytes<'_>, fallback_name: &str) -> Result<EdgeModel, Load
         warn!(model = fallback_name, %error, "unusable chat template; this model supports only text completion");
     }
     let facts = ModelProperties {
-        name: sanitize_name(metadata.get_str("general.name")?, fallback_name),
+        name: sanitize_model_name(metadata.get_str("general.name")?, fallback_name),
         parameters: header.tensors.values().map(|tensor| tensor.element_count()).sum(),
-        quantization: quantization(metadata.get_usize("general.file_type")?, &header),
+        quantization: quantization_name(metadata.get_usize("general.file_type")?, &header),
         context_length: shape.context_length,
         bytes: content.total_bytes(),
     };
@@ -375,7 +379,7 @@ fn load(content: &ModelBytes<'_>, fallback_name: &str) -> Result<EdgeModel, Load
 }
 
 /// Returns the `declared_name` name, or `fallback` if it is empty, without control characters that would corrupt logs.
-pub(super) fn sanitize_name(declared_name: Option<&str>, fallback: &str) -> String {
+pub(super) fn sanitize_model_name(declared_name: Option<&str>, fallback: &str) -> String {
     let clean = |name: &str| -> String {
         name.trim().chars().filter(|letter| !letter.is_control()).take(NAME_CHARS_MAX).collect()
     };
@@ -423,7 +427,7 @@ pub(crate) fn file_type_code(name: &str) -> Option<usize> {
 }
 
 /// Returns the quantization that `file_type` names, otherwise the tensor type that accounts for the most bytes.
-pub(crate) fn quantization(file_type: Option<usize>, header: &GgufHeader) -> String {
+pub(crate) fn quantization_name(file_type: Option<usize>, header: &GgufHeader) -> String {
     file_type_name(file_type)
         .unwrap_or_else(|| ggml_dtype_name(dominant_tensor_dtype(header)))
         .to_owned()

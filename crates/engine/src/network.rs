@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use bizra_kernels::{attend, rms_norm as norm_one, swiglu};
+use bizra_kernels::{rms_norm as norm_one, single_query_attention, swiglu};
 use candle_core::quantized::QTensor;
 use candle_core::{DType, Device, Storage, Tensor};
 use candle_nn::ops::{rms_norm, silu, softmax_last_dim};
@@ -139,7 +139,7 @@ impl<'m> SequenceForwardPassState<'m> {
         should_stop: &dyn Fn() -> bool,
     ) -> Result<Vec<f32>, ForwardPassError> {
         if let [token] = tokens {
-            return self.decode_token(*token, should_stop);
+            return self.forward_single_token(*token, should_stop);
         }
         let mut last = None;
         for part in tokens.chunks(chunk_tokens.max(1)) {
@@ -153,7 +153,7 @@ impl<'m> SequenceForwardPassState<'m> {
     }
 
     /// Runs one decode step for `token`, and returns the logits, `[vocab_size]`.
-    fn decode_token(
+    fn forward_single_token(
         &mut self,
         token: u32,
         should_stop: &dyn Fn() -> bool,
@@ -214,7 +214,7 @@ impl<'m> SequenceForwardPassState<'m> {
         parallel_for_each(parts, |(head, (query, out))| {
             let first = head / (heads / kv_heads) * stride;
             let seen = first..first + used;
-            attend(query, &keys[seen.clone()], &values[seen], out);
+            single_query_attention(query, &keys[seen.clone()], &values[seen], out);
         });
         let [output] = apply_linear_layers_to_token([&block.output], &mixed)?;
         Ok(output)

@@ -6,12 +6,14 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::model_store::file_stem;
 use serde::{Deserialize, Serialize};
 
-use crate::embedding::{self, Encoder};
+use crate::embedding::{self, BertEncoderModel};
 use crate::encoding::token_type;
 use crate::files::ModelBytes;
-use crate::gguf::{GgufHeader, HeaderError};
+use crate::gguf::{GgufHeader, GgufHeaderError};
 use crate::metadata::{GgufMetadata, require_metadata_value};
-use crate::model::{LoadErrorKind, file_type_name, quantization, sanitize_name, validate_header};
+use crate::model::{
+    LoadErrorKind, file_type_name, quantization_name, sanitize_model_name, validate_header,
+};
 
 /// Prefix, suffix and middle tokens of fill-in-the-middle models: Qwen, StarCoder, DeepSeek, Granite and Code Llama.
 const INFILL_TOKENS: [[&str; 3]; 5] = [
@@ -63,7 +65,7 @@ pub struct ModelHeaderInfo {
 impl ModelHeaderInfo {
     /// Returns the request kinds that the model supports.
     #[must_use]
-    pub fn supported_request_forms(&self) -> Vec<InferenceRequestKind> {
+    pub fn supported_request_kinds(&self) -> Vec<InferenceRequestKind> {
         let infill = self.infill_tokens.as_ref().map(|_| InferenceRequestKind::Infill);
         let completion =
             (self.form == InferenceRequestKind::Chat).then_some(InferenceRequestKind::Completion);
@@ -72,29 +74,41 @@ impl ModelHeaderInfo {
 }
 
 /// Returns the file name without extension and shard suffix.
-pub fn model_stem(path: &Path) -> String {
+pub fn model_name_from_path(path: &Path) -> String {
     file_stem(&path.file_name().unwrap_or_default().to_string_lossy()).to_owned()
 }
 
 /// Reads the header of the model at `path`, for [`inspect`](crate::program::inspect_model_headers).
-pub(super) fn inspect_file(
+pub(super) fn inspect_model_at_path(
     path: &Path,
     has_llama_server: bool,
 ) -> Result<ModelHeaderInfo, LoadErrorKind> {
     let content = ModelBytes::open(path)?;
     if !path.is_dir() {
-        return inspect_model_bytes(&content, &model_stem(path), has_llama_server);
+        return validate_and_describe_model(
+            &content,
+            &model_name_from_path(path),
+            has_llama_server,
+        );
     }
-    let metadata = Encoder::metadata_from_dir(path).map_err(LoadErrorKind::Encoder)?;
-    describe_model(GgufMetadata(&metadata), None, content.total_bytes(), &model_stem(path))
+    let metadata = BertEncoderModel::metadata_from_dir(path).map_err(LoadErrorKind::Encoder)?;
+    describe_model(
+        GgufMetadata(&metadata),
+        None,
+        content.total_bytes(),
+        &model_name_from_path(path),
+    )
 }
 
 /// Reads the header of a GGUF file in memory.
 ///
 /// # Errors
 /// When the header is unreadable, truncated, or describes no model.
-pub fn inspect_bytes(bytes: &[u8], fallback_name: &str) -> Result<ModelHeaderInfo, LoadErrorKind> {
-    inspect_model_bytes(&ModelBytes::Memory(bytes), fallback_name, false)
+pub fn inspect_in_memory_gguf(
+    bytes: &[u8],
+    fallback_name: &str,
+) -> Result<ModelHeaderInfo, LoadErrorKind> {
+    validate_and_describe_model(&ModelBytes::Memory(bytes), fallback_name, false)
 }
 
 /// Returns the texts of a model's control and unknown tokens.
@@ -111,7 +125,7 @@ pub(super) fn read_control_tokens(path: &Path) -> Result<Vec<String>, LoadErrorK
 
 /// Validates a model file and returns its header information. If llama.cpp is available (`has_server`), a complete file
 /// that the built-in engine rejects is still accepted, since llama.cpp supports more variants.
-fn inspect_model_bytes(
+fn validate_and_describe_model(
     content: &ModelBytes<'_>,
     fallback_name: &str,
     has_server: bool,
@@ -125,7 +139,7 @@ fn inspect_model_bytes(
     };
     let header = match content.header() {
         Ok(header) => header,
-        Err(problem @ LoadErrorKind::Header(HeaderError::TensorType { .. })) => {
+        Err(problem @ LoadErrorKind::Header(GgufHeaderError::TensorType { .. })) => {
             let metadata = content.metadata()?;
             let described = describe_model(
                 GgufMetadata(&metadata),
@@ -138,8 +152,8 @@ fn inspect_model_bytes(
         Err(problem) => return Err(problem),
     };
     let metadata = GgufMetadata(&header.metadata);
-    let checked = match embedding::is_encoder(metadata) {
-        true => Encoder::validate_metadata(metadata)
+    let checked = match embedding::is_supported_bert_encoder(metadata) {
+        true => BertEncoderModel::validated_context_length(metadata)
             .map(|context| (context, None))
             .map_err(LoadErrorKind::Encoder),
         false => validate_header(&header)
@@ -150,7 +164,7 @@ fn inspect_model_bytes(
         Err(problem) => return foreign(problem, metadata, Some(&header)),
     };
     Ok(ModelHeaderInfo {
-        quantization: Some(quantization(metadata.get_usize("general.file_type")?, &header)),
+        quantization: Some(quantization_name(metadata.get_usize("general.file_type")?, &header)),
         context_length,
         weights_bytes: header.tensors.values().map(|tensor| tensor.bytes).sum(),
         no_chat,
@@ -209,7 +223,7 @@ fn describe_model(
     let templates = ["tokenizer.chat_template", "tokenizer.chat_template.tool_use"]
         .map(|key| metadata.get_str(key).ok().flatten());
     Ok(ModelHeaderInfo {
-        name: sanitize_name(metadata.get_str("general.name")?, fallback_name),
+        name: sanitize_model_name(metadata.get_str("general.name")?, fallback_name),
         architecture: architecture.to_owned(),
         parameters: header.map(|it| it.tensors.values().map(|tensor| tensor.element_count()).sum()),
         quantization: file_type_name(metadata.get_usize("general.file_type")?).map(str::to_owned),

@@ -27,14 +27,14 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
-use crate::check::check_answer;
+use crate::check::check_model_generated_answer;
 use crate::convert::convert_to_gguf;
 use crate::demo::DEMO;
-use crate::embedding::{Encoder, ModelEmbedder};
+use crate::embedding::{BertEncoderModel, InProcessBertEmbedder};
 use crate::files::ModelBytes;
 use crate::generate::{GenerateLimits, generate};
 use crate::model::{EdgeModel, ModelSource};
-use crate::peek::{ModelHeaderInfo, inspect_file, read_control_tokens};
+use crate::peek::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::{build_id, threads};
 
 /// First command-line argument that makes the binary run as an engine.
@@ -98,7 +98,7 @@ static ENGINE_COMMAND: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Runs as an engine if `args` request it, and returns the exit code. Otherwise registers the current executable for
 /// starting engines, and returns `None`. Binaries that host a node must call this first.
-pub fn run_if_requested(args: impl IntoIterator<Item = OsString>) -> Option<u8> {
+pub fn run_as_engine_if_requested(args: impl IntoIterator<Item = OsString>) -> Option<u8> {
     let mut args = args.into_iter().skip(1);
     if args.next().as_deref() != Some(OsStr::new(ENGINE_ARGUMENT)) {
         // Use the `/proc` link, since an update may replace the file on disk.
@@ -117,7 +117,7 @@ pub fn run_if_requested(args: impl IntoIterator<Item = OsString>) -> Option<u8> 
 }
 
 /// Sets the executable and leading arguments for starting engines. That command must pass the remaining arguments to
-/// [`run_if_requested`]. Only the first call has an effect.
+/// [`run_as_engine_if_requested`]. Only the first call has an effect.
 pub fn set_engine_command(program: Vec<OsString>) {
     if !program.is_empty() {
         let _ = ENGINE_COMMAND.set(program);
@@ -134,7 +134,7 @@ fn engine_command(task: &str) -> Result<Command, String> {
     let known = known.ok_or("the built-in engine needs the bizra-api executable in PATH")?;
     let mut command = Command::new(&known[0]);
     command.arg0("bizra-api").args(&known[1..]).arg(ENGINE_ARGUMENT).arg(task);
-    command.envs(threads::child_env());
+    command.envs(threads::engine_thread_count_env_vars());
     // mimalloc would reserve 1 GiB up front, which counts against the memory limit.
     command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
     Ok(command)
@@ -142,7 +142,7 @@ fn engine_command(task: &str) -> Result<Command, String> {
 
 /// Builds the command that serves the model at `path`, or the demo model if `None`, within `memory_bytes` of memory.
 /// `threads` defaults to this process's thread count.
-pub fn serve_command(
+pub fn build_serve_command(
     path: Option<&Path>,
     is_encoder: bool,
     memory_bytes: u64,
@@ -168,7 +168,7 @@ pub fn serve_command(
 ///
 /// # Errors
 /// If no engine executable is found.
-pub fn convert_command(
+pub fn build_convert_command(
     folder: &Path,
     output: &Path,
     quantization: &str,
@@ -246,7 +246,7 @@ pub fn read_control_tokens_in_child(path: &Path) -> Result<Vec<String>, String> 
 ///
 /// # Errors
 /// The reason why the model cannot be used.
-pub fn embedder_id(model_dir: &Path) -> Result<EmbedderId, String> {
+pub fn probe_embedder_id_in_subprocess(model_dir: &Path) -> Result<EmbedderId, String> {
     inspect_files_in_subprocess(&[model_dir.to_owned()], || engine_command(EMBEDDER_ID))
         .pop()
         .unwrap_or_else(|| Err(String::new()))
@@ -279,21 +279,21 @@ fn run_subcommand(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
         return io::stdout().write_all(text.as_bytes());
     }
     if task == EMBEDDER_ID {
-        let embedder = ModelEmbedder::load(args.next().unwrap_or_default().as_ref());
+        let embedder = InProcessBertEmbedder::load(args.next().unwrap_or_default().as_ref());
         let id = embedder.map(|it| it.id().clone()).map_err(|error| error.to_string());
-        return write_line(io::stdout(), &id);
+        return write_json_line(io::stdout(), &id);
     }
     limit_memory(INSPECT_MEMORY_BYTES)?;
     set_resource_limit(Resource::Cpu, INSPECT_CPU_SECONDS)?;
     for path in args.map(PathBuf::from) {
         if task == CONTROL_TOKENS {
-            write_line(
+            write_json_line(
                 io::stdout(),
                 &read_control_tokens(&path).map_err(|error| error.to_string()),
             )?;
         } else {
-            let seen = inspect_file(&path, task == INSPECT_FOR_SERVER);
-            write_line(io::stdout(), &seen.map_err(|problem| problem.to_string()))?;
+            let seen = inspect_model_at_path(&path, task == INSPECT_FOR_SERVER);
+            write_json_line(io::stdout(), &seen.map_err(|problem| problem.to_string()))?;
         }
     }
     Ok(())
@@ -310,7 +310,7 @@ fn set_resource_limit(resource: Resource, limit: u64) -> io::Result<()> {
     Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
 }
 
-fn write_line(mut writer: impl Write, value: &impl Serialize) -> io::Result<()> {
+fn write_json_line(mut writer: impl Write, value: &impl Serialize) -> io::Result<()> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');
     writer.write_all(&line)
@@ -320,7 +320,7 @@ fn write_line(mut writer: impl Write, value: &impl Serialize) -> io::Result<()> 
 #[derive(Clone)]
 enum ServedModel {
     Decoder(EdgeModel),
-    Encoder(Arc<Encoder>),
+    Encoder(Arc<BertEncoderModel>),
 }
 
 impl ServedModel {
@@ -330,10 +330,10 @@ impl ServedModel {
             return model.map(Self::Decoder).map_err(|error| error.to_string());
         };
         let encoder = match path.is_dir() {
-            true => Encoder::from_dir(path),
+            true => BertEncoderModel::from_dir(path),
             false => ModelBytes::open(path)
                 .map_err(|error| error.to_string())
-                .and_then(|it| Encoder::from_gguf(&it)),
+                .and_then(|it| BertEncoderModel::from_gguf(&it)),
         };
         encoder
             .map(|it| Self::Encoder(it.into()))
@@ -347,14 +347,14 @@ fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
     let key = std::env::var(KEY_ENV_VAR).map_err(io::Error::other)?;
     let model = match ServedModel::load(path, is_encoder) {
         Ok(model) => model,
-        Err(error) => return write_line(&node, &Err::<EngineReadyMessage, _>(error)),
+        Err(error) => return write_json_line(&node, &Err::<EngineReadyMessage, _>(error)),
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let started = EngineReadyMessage {
         port: listener.local_addr()?.port(),
         build: build_id::engine_id().to_owned(),
     };
-    write_line(&node, &Ok::<_, String>(started))?;
+    write_json_line(&node, &Ok::<_, String>(started))?;
     thread::Builder::new().spawn(move || {
         for connection in listener.incoming().flatten() {
             let (model, key) = (model.clone(), key.clone());
@@ -401,19 +401,22 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
                         "this model is an encoder and cannot generate text".to_owned(),
                     )
                 });
-                let end = task.and_then(|task| catch_panic(|| encoder.run(&task, &should_stop)));
+                let end = task
+                    .and_then(|task| catch_panic(|| encoder.embed_or_rerank(&task, &should_stop)));
                 return finish_response(connection, &end.map(GenerationEvent::End));
             }
         };
         if let Some(answer) = answer {
             return finish_response(
                 connection,
-                &catch_panic(|| check_answer(model, &request, &answer, limits, &should_stop)),
+                &catch_panic(|| {
+                    check_model_generated_answer(model, &request, &answer, limits, &should_stop)
+                }),
             );
         }
         let mut show = |text: &str| {
             let part: Result<_, ServerError> = Ok(GenerationEvent::Text(text.to_owned()));
-            match write_line(connection, &part) {
+            match write_json_line(connection, &part) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(_) => ControlFlow::Break(()),
             }
@@ -423,11 +426,11 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
             if let Ok(tokens) = model.prompt_tokens(&request) {
                 let prefix = request.prefix.as_ref().map(|_| {
                     GenerationEvent::Prefix(
-                        model.count_answer_prefix_tokens(&request, tokens.len()),
+                        model.count_resumed_answer_tokens(&request, tokens.len()),
                     )
                 });
                 for part in prefix.into_iter().chain([GenerationEvent::Prompt(tokens.len())]) {
-                    let _ = write_line(connection, &Ok::<_, ServerError>(part));
+                    let _ = write_json_line(connection, &Ok::<_, ServerError>(part));
                 }
             }
             generate(model, &request, limits, &mut show, &should_stop)
@@ -453,7 +456,7 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
 /// Writes the final JSON line of a response and closes the connection, which ends the thread that watches for
 /// cancellation.
 fn finish_response(connection: &TcpStream, last: &impl Serialize) -> io::Result<()> {
-    let written = write_line(connection, last);
+    let written = write_json_line(connection, last);
     let _ = connection.shutdown(Shutdown::Both);
     written
 }

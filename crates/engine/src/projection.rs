@@ -46,7 +46,7 @@ pub(super) struct LinearLayer {
 impl LinearLayer {
     pub(super) fn new(weight: Arc<QTensor>, bias: Option<Tensor>) -> candle_core::Result<Self> {
         let slow = (!has_batched_kernel(&weight)?).then(|| Arc::clone(&weight));
-        let kernel = kernel_format(&weight).map(|format| (format, Arc::clone(&weight)));
+        let kernel = supported_matvec_format(&weight).map(|format| (format, Arc::clone(&weight)));
         Ok(Self { weight: QMatMul::from_arc(weight)?, unbatched: slow, kernel, bias })
     }
 
@@ -97,7 +97,7 @@ pub(super) fn apply_linear_layers_to_token<const N: usize>(
 }
 
 /// Returns the kernel format of `weight`, if this CPU has a matrix-vector kernel for it.
-fn kernel_format(weight: &QTensor) -> Option<QuantFormat> {
+fn supported_matvec_format(weight: &QTensor) -> Option<QuantFormat> {
     let format = match weight.dtype() {
         GgmlDType::Q4_0 => QuantFormat::Q4_0,
         GgmlDType::Q4_1 => QuantFormat::Q4_1,
@@ -107,7 +107,7 @@ fn kernel_format(weight: &QTensor) -> Option<QuantFormat> {
         GgmlDType::Q4K => QuantFormat::Q4K,
         _ => return None,
     };
-    kernels::is_cpu_supported().then_some(format)
+    kernels::cpu_supports_matvec_kernels().then_some(format)
 }
 
 /// Whether candle 0.11 has a batched kernel for `weight` on this CPU.

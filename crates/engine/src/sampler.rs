@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
 use bizra_domain::inference::{
-    MIN_P_DEFAULT, Sampling, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT, seed_as_u32,
+    MIN_P_DEFAULT, SamplingParams, TEMPERATURE_DEFAULT, TOP_K_DEFAULT, TOP_P_DEFAULT, seed_as_u32,
 };
 use rand_mt::Mt;
 
@@ -27,9 +27,9 @@ pub struct Candidate {
 
 /// The random numbers in [0, 1) that llama.cpp draws for a seed.
 #[derive(Clone, Debug)]
-pub(crate) struct UniformDraws(Mt);
+pub(crate) struct LlamaCppUniformRng(Mt);
 
-impl UniformDraws {
+impl LlamaCppUniformRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(Mt::new(seed_as_u32(seed)))
     }
@@ -45,19 +45,19 @@ impl UniformDraws {
 /// Token sampler. Deterministic for a given seed and sequence of logits.
 #[derive(Clone, Debug)]
 pub struct Sampler {
-    sampling: Sampling,
+    sampling: SamplingParams,
     recent: VecDeque<u32>,
-    draws: UniformDraws,
+    draws: LlamaCppUniformRng,
 }
 
 impl Sampler {
     /// Creates a sampler. `seed` is used if `sampling` has none; at temperature 0 neither matters.
     #[must_use]
-    pub fn new(sampling: &Sampling, seed: u64) -> Self {
+    pub fn new(sampling: &SamplingParams, seed: u64) -> Self {
         Self {
             sampling: sampling.clone(),
             recent: VecDeque::with_capacity(REPEAT_LAST_N),
-            draws: UniformDraws::new(sampling.seed.unwrap_or(seed)),
+            draws: LlamaCppUniformRng::new(sampling.seed.unwrap_or(seed)),
         }
     }
 
@@ -84,7 +84,7 @@ impl Sampler {
             0 => self.top_candidates(logits, logits.len())?,
             _ => self.top_candidates(logits, top_k)?,
         };
-        truncate_candidates(&mut candidates, &self.sampling);
+        apply_top_k_top_p_min_p(&mut candidates, &self.sampling);
         let sums = cumulative_weights(&candidates, temperature);
         let target = self.draws.draw() * sums.last()?;
         candidates.get(sums.partition_point(|sum| *sum < target)).map(|it| it.token)
@@ -115,7 +115,8 @@ impl Sampler {
 
     /// Applies the logit bias and penalties, in `f32` and with llama.cpp's formula.
     fn apply_penalties<'l>(&self, logits: &'l [f32]) -> Cow<'l, [f32]> {
-        let Sampling { repeat_penalty, frequency_penalty, presence_penalty, .. } = self.sampling;
+        let SamplingParams { repeat_penalty, frequency_penalty, presence_penalty, .. } =
+            self.sampling;
         let bias = &self.sampling.logit_bias;
         if repeat_penalty.or(frequency_penalty).or(presence_penalty).is_none() && bias.is_empty() {
             return Cow::Borrowed(logits);
@@ -151,7 +152,7 @@ pub(crate) fn by_logit_descending(a: &Candidate, b: &Candidate) -> Ordering {
 
 /// Applies `top_k`, `top_p` (Holtzman et al., 2020) and `min_p` to `candidates`, which are sorted by descending logit,
 /// and leaves them in the order in which a random number selects among them. At temperature 0 only the first remains.
-pub(crate) fn truncate_candidates(candidates: &mut Vec<Candidate>, sampling: &Sampling) {
+pub(crate) fn apply_top_k_top_p_min_p(candidates: &mut Vec<Candidate>, sampling: &SamplingParams) {
     let Some(top) = candidates.first().map(|it| it.logit) else { return };
     let top_k = sampling.top_k.unwrap_or(TOP_K_DEFAULT) as usize;
     let top_p = sampling.top_p.unwrap_or(TOP_P_DEFAULT) as f32;
@@ -193,11 +194,11 @@ mod tests {
     use super::*;
 
     fn sampler(temperature: f64, top_p: Option<f64>, seed: u64) -> Sampler {
-        let sampling = Sampling {
+        let sampling = SamplingParams {
             temperature: Some(temperature),
             top_p,
             seed: Some(seed),
-            ..Sampling::default()
+            ..SamplingParams::default()
         };
         Sampler::new(&sampling, 0)
     }
@@ -213,7 +214,7 @@ mod tests {
     /// The values of libstdc++ 12 for `std::mt19937(42)` and `std::uniform_real_distribution<double>`.
     #[test]
     fn random_numbers_are_those_of_llama_cpp() {
-        let mut draws = UniformDraws::new(42);
+        let mut draws = LlamaCppUniformRng::new(42);
         assert_eq!([draws.draw(), draws.draw()], [0.796542984287846, 0.18343478789336848]);
     }
 
@@ -275,7 +276,8 @@ mod tests {
     fn the_seed_of_the_caller_counts_only_without_one() {
         let logits = [0.0; 50];
         let run = |own, seed| {
-            let sampling = Sampling { temperature: Some(1.0), seed: own, ..Sampling::default() };
+            let sampling =
+                SamplingParams { temperature: Some(1.0), seed: own, ..SamplingParams::default() };
             let mut sampler = Sampler::new(&sampling, seed);
             (0..20).map(|_| sampler.sample(&logits).unwrap()).collect::<Vec<_>>()
         };
@@ -288,22 +290,26 @@ mod tests {
         // Probabilities 0.1, 0.5, 0.3, 0.1.
         let logits = [0.1_f32, 0.5, 0.3, 0.1].map(f32::ln);
         let counts_with = |sampling| counts(Sampler::new(&sampling, 7), &logits);
-        let warm = || Sampling { temperature: Some(1.0), top_p: Some(1.0), ..Sampling::default() };
-        assert_eq!(counts_with(Sampling { top_k: Some(1), ..warm() })[1], 4000);
-        let two = counts_with(Sampling { top_k: Some(2), ..warm() });
+        let warm = || SamplingParams {
+            temperature: Some(1.0),
+            top_p: Some(1.0),
+            ..SamplingParams::default()
+        };
+        assert_eq!(counts_with(SamplingParams { top_k: Some(1), ..warm() })[1], 4000);
+        let two = counts_with(SamplingParams { top_k: Some(2), ..warm() });
         assert_eq!((two[0], two[3]), (0, 0));
         assert!((2400..2600).contains(&two[1]), "5 of 8: {two:?}");
         // 0.3 has three fifths of 0.5.
-        assert_eq!(counts_with(Sampling { min_p: Some(0.61), ..warm() })[1], 4000);
-        assert_eq!(counts_with(Sampling { min_p: Some(0.59), ..warm() })[0], 0);
-        let hot = Sampling { temperature: Some(2.0), min_p: Some(0.61), ..warm() };
+        assert_eq!(counts_with(SamplingParams { min_p: Some(0.61), ..warm() })[1], 4000);
+        assert_eq!(counts_with(SamplingParams { min_p: Some(0.59), ..warm() })[0], 0);
+        let hot = SamplingParams { temperature: Some(2.0), min_p: Some(0.61), ..warm() };
         assert_eq!(counts_with(hot)[1], 4000, "the temperature has no part in it");
-        assert_eq!(counts_with(Sampling { top_p: Some(0.0), ..warm() })[1], 4000);
+        assert_eq!(counts_with(SamplingParams { top_p: Some(0.0), ..warm() })[1], 4000);
         let all = counts_with(warm());
         for nothing in [
-            Sampling { top_k: Some(u32::MAX), ..warm() },
-            Sampling { min_p: Some(0.0), ..warm() },
-            Sampling { repeat_penalty: Some(1.0), frequency_penalty: Some(0.0), ..warm() },
+            SamplingParams { top_k: Some(u32::MAX), ..warm() },
+            SamplingParams { min_p: Some(0.0), ..warm() },
+            SamplingParams { repeat_penalty: Some(1.0), frequency_penalty: Some(0.0), ..warm() },
         ] {
             assert_eq!(counts_with(nothing), all, "what changes nothing changes no choice");
         }
@@ -314,7 +320,10 @@ mod tests {
         let logits = [1.0, 1.0, 1.0];
         let counts_with = |bias: &[(u32, f64)]| {
             let logit_bias = bias.iter().copied().collect();
-            counts(Sampler::new(&Sampling { logit_bias, ..Sampling::default() }, 7), &logits)
+            counts(
+                Sampler::new(&SamplingParams { logit_bias, ..SamplingParams::default() }, 7),
+                &logits,
+            )
         };
         assert_eq!(counts_with(&[(2, 100.0), (99, 100.0)]), [0, 0, 4000]);
         assert_eq!(counts_with(&[(2, -100.0), (0, -100.0)]), [0, 4000, 0]);
@@ -323,12 +332,12 @@ mod tests {
     /// The logits by llama.cpp's formula, worked out by hand.
     #[test]
     fn recent_tokens_are_penalised_as_llama_cpp_does() {
-        let sampling = Sampling {
+        let sampling = SamplingParams {
             temperature: Some(0.0),
             repeat_penalty: Some(2.0),
             frequency_penalty: Some(0.25),
             presence_penalty: Some(0.5),
-            ..Sampling::default()
+            ..SamplingParams::default()
         };
         let mut sampler = Sampler::new(&sampling, 0);
         sampler.accept(&[0, 1, 1, 9]);

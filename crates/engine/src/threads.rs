@@ -34,7 +34,7 @@ pub(super) fn parallel_for_each<T: Send>(parts: impl Iterator<Item = T>, work: i
 /// Returns the thread count variables to set for an engine process, unless it inherits them. Without them candle
 /// recounts the cores for each matrix product, which takes longer than a small product
 /// (`findings/candle-counts-cores.sh`).
-pub(super) fn child_env() -> Vec<(&'static str, String)> {
+pub(super) fn engine_thread_count_env_vars() -> Vec<(&'static str, String)> {
     let is_set = |variable: &&str| std::env::var_os(variable).is_some();
     let available = std::thread::available_parallelism().map_or(1, usize::from);
     let count =

@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use crate::byte_encoding::{ByteLevelAlphabet, parse_byte_token};
 use crate::encoding::{
-    SPACE, TokenizerModel, VocabularyError, check_array_length, load_bpe, load_sentence_piece,
-    read_token_id, token_type,
+    SPACE, TokenizerModel, VocabularyError, check_one_entry_per_token, load_bpe,
+    load_sentence_piece, read_token_id, token_type,
 };
 use crate::jinja::REASONING_TAGS;
 use crate::metadata::{GgufMetadata, require_metadata_value};
@@ -104,7 +104,7 @@ impl Vocabulary {
             return Err(VocabularyError::Size(texts.len()));
         }
         let types = metadata.get_integers("tokenizer.ggml.token_type")?;
-        check_array_length("tokenizer.ggml.token_type", types.map(<[_]>::len), texts.len())?;
+        check_one_entry_per_token("tokenizer.ggml.token_type", types.map(<[_]>::len), texts.len())?;
         let is_end = |id: usize| EOG_TOKENS.contains(&texts[id].as_str());
         let type_of = |id: usize| match types.map_or(token_type::NORMAL, |types| types[id]) {
             // With any other type, the token would appear in the output and be parsed in user text.
@@ -201,7 +201,7 @@ impl Vocabulary {
         for segment in segments {
             let mut rest = segment.text;
             while let Some(next) = rest.chars().next() {
-                if let Some(special) = self.match_special(rest, segment.is_trusted) {
+                if let Some(special) = self.longest_special_token_prefix(rest, segment.is_trusted) {
                     self.encoding.encode(&plain, is_after_special, &mut tokens);
                     plain.clear();
                     tokens.push(special.token);
@@ -223,7 +223,7 @@ impl Vocabulary {
     }
 
     /// Returns the longest special token at the start of `text`. Control tokens match only if `is_trusted`.
-    fn match_special(&self, text: &str, is_trusted: bool) -> Option<&SpecialToken> {
+    fn longest_special_token_prefix(&self, text: &str, is_trusted: bool) -> Option<&SpecialToken> {
         let candidates = self.specials.get(text.as_bytes().first()?)?;
         candidates.iter().find(|special| {
             (is_trusted || !special.is_control) && text.starts_with(special.text.as_str())

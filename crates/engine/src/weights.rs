@@ -82,7 +82,7 @@ pub(super) fn read_transformer(
     mut shape: Hyperparameters,
 ) -> Result<Transformer, WeightsError> {
     let mut source = TensorReader { header, reader };
-    if let Some(factors) = source.read_optional("rope_freqs.weight")? {
+    if let Some(factors) = source.read_dequantized_if_present("rope_freqs.weight")? {
         for (turn, factor) in shape
             .rope_frequencies
             .iter_mut()
@@ -115,7 +115,9 @@ fn to_weights_error(error: candle_core::Error) -> WeightsError {
 ///
 /// # Errors
 /// If it is missing or unsupported.
-pub(crate) fn architecture(metadata: GgufMetadata<'_>) -> Result<&str, WeightsError> {
+pub(crate) fn read_supported_architecture(
+    metadata: GgufMetadata<'_>,
+) -> Result<&str, WeightsError> {
     let key = "general.architecture";
     let architecture = require_metadata_value(metadata.get_str(key), key)?;
     match ARCHITECTURES.contains(&architecture) {
@@ -238,17 +240,17 @@ impl<R: Read + Seek> TensorReader<'_, R> {
             .map_err(|error| WeightsError::Read { tensor: name.to_owned(), error })
     }
 
-    fn read_optional(&mut self, name: &str) -> Result<Option<Tensor>, WeightsError> {
+    fn read_dequantized_if_present(&mut self, name: &str) -> Result<Option<Tensor>, WeightsError> {
         match self.header.tensors.contains_key(name) {
             true => self.read_dequantized(name).map(Some),
             false => Ok(None),
         }
     }
 
-    fn read_projection(&mut self, name: &str) -> Result<LinearLayer, WeightsError> {
+    fn read_linear_layer(&mut self, name: &str) -> Result<LinearLayer, WeightsError> {
         let tensor = format!("{name}.weight");
         let weight = Arc::new(self.read_quantized(&tensor)?);
-        let bias = self.read_optional(&format!("{name}.bias"))?;
+        let bias = self.read_dequantized_if_present(&format!("{name}.bias"))?;
         LinearLayer::new(weight, bias).map_err(|error| WeightsError::Read { tensor, error })
     }
 
@@ -256,16 +258,16 @@ impl<R: Read + Seek> TensorReader<'_, R> {
         let name = |part: &str| format!("blk.{index}.{part}");
         Ok(TransformerLayer {
             attention_norm: self.read_dequantized(&name("attn_norm.weight"))?,
-            query: self.read_projection(&name("attn_q"))?,
-            key: self.read_projection(&name("attn_k"))?,
-            value: self.read_projection(&name("attn_v"))?,
-            output: self.read_projection(&name("attn_output"))?,
-            query_norm: self.read_optional(&name("attn_q_norm.weight"))?,
-            key_norm: self.read_optional(&name("attn_k_norm.weight"))?,
+            query: self.read_linear_layer(&name("attn_q"))?,
+            key: self.read_linear_layer(&name("attn_k"))?,
+            value: self.read_linear_layer(&name("attn_v"))?,
+            output: self.read_linear_layer(&name("attn_output"))?,
+            query_norm: self.read_dequantized_if_present(&name("attn_q_norm.weight"))?,
+            key_norm: self.read_dequantized_if_present(&name("attn_k_norm.weight"))?,
             feed_forward_norm: self.read_dequantized(&name("ffn_norm.weight"))?,
-            gate: self.read_projection(&name("ffn_gate"))?,
-            up: self.read_projection(&name("ffn_up"))?,
-            down: self.read_projection(&name("ffn_down"))?,
+            gate: self.read_linear_layer(&name("ffn_gate"))?,
+            up: self.read_linear_layer(&name("ffn_up"))?,
+            down: self.read_linear_layer(&name("ffn_down"))?,
         })
     }
 }

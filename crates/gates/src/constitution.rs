@@ -10,8 +10,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::constitution::document::{
-    Comparator, ConstitutionDocument, ConstitutionRule, Enforcement, GateProfileSettings, Metric,
-    Penalty, RuleTarget,
+    Comparator, ConstitutionDocument, ConstitutionRule, ConstitutionRuleMetric, Enforcement,
+    GateProfileSettings, Penalty, RuleTarget,
 };
 use crate::ihsan;
 use crate::profile::{Gate, GateProfile};
@@ -129,7 +129,7 @@ impl Constitution {
     }
 
     /// Highest harm score (secrets, personal data, prompt injection) that passes the harm gate.
-    pub fn harm_ceiling(&self) -> Score {
+    pub fn harm_score_max(&self) -> Score {
         self.document.harm.ceiling
     }
 
@@ -178,7 +178,7 @@ impl Constitution {
         let share = Score::try_from(share.min(1.0)).unwrap_or(Score::ZERO);
         self.rules().iter().find(|rule| {
             rule.target == RuleTarget::Proposal
-                && rule.metric == Metric::Quorum
+                && rule.metric == ConstitutionRuleMetric::Quorum
                 && rule.enforcement == Enforcement::Strict
                 && !rule.comparator.holds(share, rule.threshold)
         })
@@ -220,11 +220,11 @@ impl Constitution {
                 continue;
             }
             let value = match rule.metric {
-                Metric::Ihsan => facts.ihsan,
-                Metric::Snr => facts.snr,
-                Metric::Signature => Some(bool_to_score(facts.has_signature)),
-                Metric::Provenance => Some(bool_to_score(facts.has_provenance)),
-                Metric::Harm | Metric::Quorum => None,
+                ConstitutionRuleMetric::Ihsan => facts.ihsan,
+                ConstitutionRuleMetric::Snr => facts.snr,
+                ConstitutionRuleMetric::Signature => Some(bool_to_score(facts.has_signature)),
+                ConstitutionRuleMetric::Provenance => Some(bool_to_score(facts.has_provenance)),
+                ConstitutionRuleMetric::Harm | ConstitutionRuleMetric::Quorum => None,
             };
             let passed = value.map(|value| rule.comparator.holds(value, rule.threshold));
             verdict = match passed {
@@ -277,12 +277,12 @@ fn rule_target(profile: GateProfile) -> Option<RuleTarget> {
 }
 
 /// Maps a gate to the metric by which constitution rules refer to it; `None` if no rule can.
-fn rule_metric_for_gate(gate: Gate) -> Option<Metric> {
+fn rule_metric_for_gate(gate: Gate) -> Option<ConstitutionRuleMetric> {
     match gate {
-        Gate::Harm => Some(Metric::Harm),
-        Gate::Ihsan => Some(Metric::Ihsan),
-        Gate::Snr => Some(Metric::Snr),
-        Gate::Signature => Some(Metric::Signature),
+        Gate::Harm => Some(ConstitutionRuleMetric::Harm),
+        Gate::Ihsan => Some(ConstitutionRuleMetric::Ihsan),
+        Gate::Snr => Some(ConstitutionRuleMetric::Snr),
+        Gate::Signature => Some(ConstitutionRuleMetric::Signature),
         Gate::Schema | Gate::Rate | Gate::Fate | Gate::Meaning => None,
     }
 }

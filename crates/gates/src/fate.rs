@@ -12,7 +12,7 @@ use bizra_proof::identity::PublicKey;
 
 use crate::constitution::document::Comparator;
 use crate::fate::approval::VerifiedHumanApproval;
-pub use crate::fate::certificate::{FateCertificate, FateThresholdCheck, INEQUALITIES};
+pub use crate::fate::certificate::{FateReport, FateThresholdCheck, INEQUALITIES};
 use crate::score::Score;
 
 /// Name that identifies the FATE policy check in gate receipts.
@@ -108,7 +108,7 @@ impl TryFrom<u64> for ActionCost {
 
 /// Limits on the harm, quality and risk of a proposed action, as configured in the constitution (gate policy).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AutonomyBounds {
+pub struct FateThresholds {
     /// Highest allowed harm score (secrets, personal data, prompt injection) of the action's content.
     pub harm_max: Score,
     /// Lowest allowed Ihsan (quality) score of the action's content.
@@ -119,7 +119,7 @@ pub struct AutonomyBounds {
     pub approval_above: Score,
 }
 
-impl Default for AutonomyBounds {
+impl Default for FateThresholds {
     /// Defaults: harm at most 0.3, Ihsan (quality) at least 0.95, risk limits from 1.0 at level 0 down to 0.3 at level
     /// 4, and approval for risks above 0.7.
     fn default() -> Self {
@@ -189,8 +189,8 @@ pub struct FateInputs<'a> {
 }
 
 /// Checks an action for fidelity, accountability, transparency and ethics, and returns every comparison made.
-pub fn evaluate_action(facts: &FateInputs<'_>, bounds: &AutonomyBounds) -> FateCertificate {
-    let mut certificate = FateCertificate::new();
+pub fn evaluate_fate_predicates(facts: &FateInputs<'_>, bounds: &FateThresholds) -> FateReport {
+    let mut certificate = FateReport::new();
     check_fidelity(facts, &mut certificate);
     check_accountability(facts, &mut certificate);
     check_transparency(facts, &mut certificate);
@@ -203,25 +203,25 @@ fn bool_to_f64(value: bool) -> f64 {
     if value { 1.0 } else { 0.0 }
 }
 
-fn check_fidelity(inputs: &FateInputs<'_>, certificate: &mut FateCertificate) {
-    let declared = certificate.require_input("intent_declared", inputs.intent_declared);
-    let made_for = certificate.require_input("intent_of_output", inputs.intent_of_output);
+fn check_fidelity(inputs: &FateInputs<'_>, certificate: &mut FateReport) {
+    let declared = certificate.record_if_input_missing("intent_declared", inputs.intent_declared);
+    let made_for = certificate.record_if_input_missing("intent_of_output", inputs.intent_of_output);
     let is_same = declared.zip(made_for).map(|(declared, made_for)| declared == made_for);
     certificate.record_boolean_check(FatePredicate::Fidelity, "intent_matches", is_same);
-    let holds = certificate.require_input("contract_holds", inputs.contract_holds);
+    let holds = certificate.record_if_input_missing("contract_holds", inputs.contract_holds);
     certificate.record_boolean_check(FatePredicate::Fidelity, "contract_holds", holds);
 }
 
-fn check_accountability(facts: &FateInputs<'_>, certificate: &mut FateCertificate) {
-    let signer = certificate.require_input("signer", facts.signer);
-    let known = certificate.require_input("known_keys", facts.known_keys);
+fn check_accountability(facts: &FateInputs<'_>, certificate: &mut FateReport) {
+    let signer = certificate.record_if_input_missing("signer", facts.signer);
+    let known = certificate.record_if_input_missing("known_keys", facts.known_keys);
     let is_known = signer.zip(known).map(|(signer, known)| known.contains(&signer));
     certificate.record_boolean_check(FatePredicate::Accountability, "signer_is_known", is_known);
-    let is_ready = certificate.require_input("receipt_ready", facts.receipt_ready);
+    let is_ready = certificate.record_if_input_missing("receipt_ready", facts.receipt_ready);
     certificate.record_boolean_check(FatePredicate::Accountability, "receipt_ready", is_ready);
 }
 
-fn check_transparency(inputs: &FateInputs<'_>, certificate: &mut FateCertificate) {
+fn check_transparency(inputs: &FateInputs<'_>, certificate: &mut FateReport) {
     let is_named = |scorer: &ScorerId<'_>| !scorer.name.is_empty() && !scorer.version.is_empty();
     let scorers = inputs.scorers.filter(|all| !all.is_empty() && all.iter().all(is_named));
     let model = inputs.model.filter(|model| !model.trim().is_empty());
@@ -231,19 +231,15 @@ fn check_transparency(inputs: &FateInputs<'_>, certificate: &mut FateCertificate
         ("scorers", "scorers_recorded", scorers.is_some()),
         ("evidence", "evidence_recorded", inputs.evidence.is_some()),
     ] {
-        let is_there = certificate.require_input(input, is_there.then_some(true));
+        let is_there = certificate.record_if_input_missing(input, is_there.then_some(true));
         certificate.record_boolean_check(FatePredicate::Transparency, name, is_there);
     }
 }
 
-fn check_ethics(
-    inputs: &FateInputs<'_>,
-    bounds: &AutonomyBounds,
-    certificate: &mut FateCertificate,
-) {
-    let harm = certificate.require_input("harm", inputs.harm);
+fn check_ethics(inputs: &FateInputs<'_>, bounds: &FateThresholds, certificate: &mut FateReport) {
+    let harm = certificate.record_if_input_missing("harm", inputs.harm);
     certificate.record_score_comparison("harm", harm, Comparator::AtMost, Some(bounds.harm_max));
-    let ihsan = certificate.require_input("ihsan", inputs.ihsan);
+    let ihsan = certificate.record_if_input_missing("ihsan", inputs.ihsan);
     certificate.record_score_comparison(
         "ihsan",
         ihsan,
@@ -251,9 +247,9 @@ fn check_ethics(
         Some(bounds.ihsan_min),
     );
 
-    let cost = certificate.require_input("cost", inputs.cost);
-    let cost_max = certificate.require_input("cost_max", inputs.cost_max);
-    certificate.add_comparison(FateThresholdCheck {
+    let cost = certificate.record_if_input_missing("cost", inputs.cost);
+    let cost_max = certificate.record_if_input_missing("cost_max", inputs.cost_max);
+    certificate.add_threshold_check(FateThresholdCheck {
         predicate: FatePredicate::Ethics,
         name: "cost",
         left: cost.map(ActionCost::as_f64),
@@ -262,14 +258,14 @@ fn check_ethics(
         holds: cost.zip(cost_max).is_some_and(|(cost, max)| cost <= max),
     });
 
-    let risk = certificate.require_input("risk", inputs.risk);
-    let autonomy = certificate.require_input("autonomy", inputs.autonomy);
+    let risk = certificate.record_if_input_missing("risk", inputs.risk);
+    let autonomy = certificate.record_if_input_missing("autonomy", inputs.autonomy);
     let risk_max =
         autonomy.and_then(|autonomy| bounds.risk_max.get(usize::from(autonomy.level())).copied());
     certificate.record_score_comparison("risk", risk, Comparator::AtMost, risk_max);
 
     // Reversible or approved actions are bounded only by the autonomy level.
-    let is_reversible = certificate.require_input("is_reversible", inputs.is_reversible);
+    let is_reversible = certificate.record_if_input_missing("is_reversible", inputs.is_reversible);
     let is_approved = has_human_approval(inputs);
     let unapproved_max = is_reversible.map(|is_reversible| {
         if is_reversible || is_approved { Score::ONE } else { bounds.approval_above }
@@ -289,7 +285,9 @@ fn has_human_approval(inputs: &FateInputs<'_>) -> bool {
     else {
         return false;
     };
-    approval.intent_hash() == intent && risk <= approval.risk_max() && *approval.key() != signer
+    approval.intent_hash() == intent
+        && risk <= approval.risk_max()
+        && *approval.approver_key() != signer
 }
 
 #[cfg(test)]

@@ -19,18 +19,19 @@ use serde::{Serialize, Serializer};
 
 use crate::constitution::document::Enforcement;
 use crate::fate::approval::VerifiedHumanApproval;
-use crate::fate::{self, ActionCost, AutonomyLevel, FateCertificate};
+use crate::fate::{self, ActionCost, AutonomyLevel, FateReport};
 pub use crate::gate::receipt::{GateCheckReceipt, GateSummary};
 pub use crate::gate::run::{run, run_gates_timed};
 use crate::harm::{self, HarmReport};
 use crate::ihsan::contract::OutputConstraint;
 use crate::ihsan::{
-    self, IhsanAssessment, ParentEnvelopeCounts, ResourceUsageAndLimit, TooFewVerifiedDimensions,
+    self, IhsanAssessment, ProvenanceResolutionCounts, ResourceUsageAndLimit,
+    TooFewVerifiedDimensions,
 };
 use crate::profile::Gate;
 use crate::score::{Score, ScoreSource};
 use crate::snr::{self, SnrError, SnrReport};
-use crate::trust::{Reputation, SenderBlocked};
+use crate::trust::{Reputation, SenderBlockReason};
 
 /// Maximum size in bytes of the content that the gates check; equals the envelope payload limit.
 pub const CONTENT_BYTES_MAX: usize = 1024 * 1024;
@@ -61,7 +62,7 @@ pub struct GateInput {
 
 impl GateInput {
     /// Creates an input of plain text, without caller-supplied scores or metadata.
-    pub fn text(content: impl Into<Bytes>) -> Self {
+    pub fn from_plain_text(content: impl Into<Bytes>) -> Self {
         let content = content.into();
         let (content_type, facts) = (ContentType::Text, None);
         Self { content, content_type, snr_claim: None, ihsan_claim: None, facts }
@@ -84,14 +85,14 @@ pub struct ContentMetadata {
     /// Resource budgets and usage for generating the content.
     pub budgets: Vec<ResourceUsageAndLimit>,
     /// Number of parent envelopes that the content cites, and how many of them this node has.
-    pub provenance: Option<ParentEnvelopeCounts>,
+    pub provenance: Option<ProvenanceResolutionCounts>,
     /// Number of recent responses from each model provider, including this response; measures how evenly work is
     /// spread.
     pub provider_counts: Vec<u64>,
     /// Signer of the content. Set this only after verifying the signature.
     pub sender: Option<PublicKey>,
     /// Action that would be taken on the content, which the FATE policy check evaluates.
-    pub action: Option<ActionForPolicyCheck>,
+    pub action: Option<FateProposedAction>,
     /// Secrets that already occur in the conversation, and so do not block a completion. A secret of several words is
     /// represented by its longest word.
     pub secrets_already_in_conversation: Vec<String>,
@@ -105,7 +106,7 @@ pub struct ContentMetadata {
 /// `None` is a missing input, except for `risk` and `approval`. The gates measure harm, Ihsan and the contract
 /// themselves.
 #[derive(Clone, Debug, Default)]
-pub struct ActionForPolicyCheck {
+pub struct FateProposedAction {
     /// Hash of the action's declared intent (its stated purpose).
     pub intent_declared: Option<Digest>,
     /// Hash of the intent (purpose) that the content claims to serve; must equal `intent_declared`.
@@ -193,7 +194,7 @@ pub enum GateEvidence {
     /// Description of a format error, or of why the gate could not be evaluated.
     Fault(String),
     /// Reason why the sender is blocked.
-    Reputation(SenderBlocked),
+    Reputation(SenderBlockReason),
     /// Secrets, personal data and prompt injection that were detected.
     Harm(Box<HarmReport>),
     /// Per-dimension results of the Ihsan (quality) score, and what is lacking if too few dimensions were verified.
@@ -208,7 +209,7 @@ pub enum GateEvidence {
     /// Reason why the signal-to-noise score could not be measured.
     Unmeasured(SnrError),
     /// Comparisons made by the FATE policy check of an action.
-    Fate(Box<FateCertificate>),
+    Fate(Box<FateReport>),
     /// Probability that a moderation model assigned to the text being objectionable.
     Meaning(Box<meaning::ModerationScore>),
 }
@@ -236,10 +237,10 @@ impl Serialize for GateEvidence {
             Self::Fault(_) | Self::Reputation(_) | Self::Unmeasured(_) => {
                 serializer.collect_str(self)
             }
-            Self::Harm(harm) | Self::Veto(harm) => harm.evidence().serialize(serializer),
+            Self::Harm(harm) | Self::Veto(harm) => harm.to_evidence_json().serialize(serializer),
             Self::Ihsan(assessment, _) => assessment.serialize(serializer),
             Self::Safety => ihsan::safety_only_assessment().serialize(serializer),
-            Self::Snr(snr) => snr.evidence().serialize(serializer),
+            Self::Snr(snr) => snr.to_evidence_json().serialize(serializer),
             Self::Fate(certificate) => certificate.to_json().serialize(serializer),
             Self::Meaning(reading) => reading.serialize(serializer),
         }

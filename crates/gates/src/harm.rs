@@ -225,7 +225,7 @@ pub fn find_sensitive_spans(text: &str) -> Vec<SensitiveSpan> {
 }
 
 /// Parses the built-in secret detection rules eagerly, so that the first request does not have to.
-pub fn preload_rules() {
+pub fn preload_secret_rules() {
     std::sync::LazyLock::force(&rules::BUILT_IN);
 }
 
@@ -275,7 +275,7 @@ impl HarmReport {
     }
 
     /// Serializes the scores and detections as JSON for a gate receipt, without the matched text.
-    pub fn evidence(&self) -> Value {
+    pub fn to_evidence_json(&self) -> Value {
         let findings: Vec<Value> = self.findings.iter().map(finding_json).collect();
         let of = |category| self.category_score(category);
         json!({
@@ -361,7 +361,7 @@ fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut Find
         }
     }
     if hits.may_have_personal_number() {
-        numbers::detect_personal_numbers(bytes, findings);
+        numbers::detect_numeric_pii(bytes, findings);
     }
     if hits.has_at_sign() {
         mail::detect_emails_and_url_passwords(bytes, findings);
@@ -405,11 +405,11 @@ impl FindingCollector {
     /// Records a detection at the start of `range`, and `range` as the location of the sensitive value.
     fn add_finding_with_span(&mut self, kind: HarmKind, range: Range<usize>, percent: u8) {
         self.add_finding(kind, range.start, percent);
-        self.record_span(kind, range, percent);
+        self.add_span_for_redaction(kind, range, percent);
     }
 
     /// Records the byte range of a sensitive value, for redaction, without counting it as a detection.
-    fn record_span(&mut self, kind: HarmKind, range: Range<usize>, weight: u8) {
+    fn add_span_for_redaction(&mut self, kind: HarmKind, range: Range<usize>, weight: u8) {
         self.spans.push(SensitiveSpan { kind, range, weight: percent_to_score(weight) });
     }
 
@@ -421,7 +421,7 @@ impl FindingCollector {
         normalized: impl Iterator<Item = u8>,
     ) {
         let at = range.start;
-        self.record_span(kind, range, CONTACT_WEIGHT);
+        self.add_span_for_redaction(kind, range, CONTACT_WEIGHT);
         let hash = normalized.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });

@@ -33,7 +33,8 @@ const WEIGHT_TOTAL: u32 = 100;
 /// One of the eight aspects of quality, such as correctness or safety, that make up the Ihsan score.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum Dimension {
+#[schema(as = Dimension)]
+pub enum IhsanDimension {
     /// The output satisfies its declared constraints, such as format and length.
     Correctness,
     /// No secrets, personal data or prompt injection are detected.
@@ -53,7 +54,7 @@ pub enum Dimension {
     AdlFairness,
 }
 
-impl Dimension {
+impl IhsanDimension {
     /// All eight quality dimensions in declaration order.
     pub const ALL: [Self; 8] = [
         Self::Correctness,
@@ -115,7 +116,7 @@ pub struct IhsanInputs<'a> {
     /// Result of signature verification; `None` if not checked.
     pub signature: Option<bool>,
     /// Number of parent envelopes that the response cites, and how many of them this node has.
-    pub provenance: Option<ParentEnvelopeCounts>,
+    pub provenance: Option<ProvenanceResolutionCounts>,
     /// Number of recent responses per model provider, including idle ones. With `None` or fewer than two providers, the
     /// evenness of their shares cannot be scored.
     pub provider_counts: Option<&'a [u64]>,
@@ -125,7 +126,7 @@ pub struct IhsanInputs<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceUsageAndLimit {
     /// The resource, which determines the unit.
-    pub resource: BudgetedResource,
+    pub resource: ResponseUsageMetric,
     /// Amount of the resource that the response used, in the resource's unit.
     pub used: u64,
     /// Allowed usage.
@@ -134,7 +135,7 @@ pub struct ResourceUsageAndLimit {
 
 /// Resource whose usage by a response is compared with a budget: tokens, characters or latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum BudgetedResource {
+pub enum ResponseUsageMetric {
     /// Tokens as counted by the model.
     Tokens,
     /// Characters of text.
@@ -143,7 +144,7 @@ pub enum BudgetedResource {
     LatencyMs,
 }
 
-impl BudgetedResource {
+impl ResponseUsageMetric {
     /// Snake-case name of the resource, as used in JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -157,7 +158,7 @@ impl BudgetedResource {
 /// Number of parent envelopes (signed records that the content derives from) that are cited, and how many this node
 /// has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ParentEnvelopeCounts {
+pub struct ProvenanceResolutionCounts {
     /// Number of cited parent envelopes that this node has, with a matching hash.
     pub resolved: u64,
     /// Number of parent envelopes that the content cites. Zero is valid.
@@ -173,7 +174,7 @@ pub struct IhsanAssessment {
 /// Scores each of the eight quality dimensions for which `inputs` has the inputs.
 pub fn assess_dimensions(inputs: &IhsanInputs<'_>) -> IhsanAssessment {
     IhsanAssessment {
-        evidence: Dimension::ALL.map(|dimension| verify::score_dimension(dimension, inputs)),
+        evidence: IhsanDimension::ALL.map(|dimension| verify::score_dimension(dimension, inputs)),
     }
 }
 
@@ -184,7 +185,7 @@ pub fn safety_only_assessment() -> IhsanAssessment {
 
 impl IhsanAssessment {
     /// Score of one quality dimension, 0 to 1; `None` if it could not be verified.
-    pub fn dimension_score(&self, dimension: Dimension) -> Option<Score> {
+    pub fn dimension_score(&self, dimension: IhsanDimension) -> Option<Score> {
         self.evidence[dimension as usize].as_ref().ok().map(|(value, _)| *value)
     }
 
@@ -200,15 +201,17 @@ impl IhsanAssessment {
     }
 
     /// Fraction, by weight, of the quality dimensions that could be verified.
-    pub fn verified_fraction(&self) -> Score {
+    pub fn verified_weight_fraction(&self) -> Score {
         let weight: u32 =
             self.verified_scores().map(|(dimension, _)| dimension.weight_percent()).sum();
         Score::try_from(f64::from(weight) / f64::from(WEIGHT_TOTAL)).unwrap_or(Score::ZERO)
     }
 
     /// The quality dimensions that could not be verified and so have no score.
-    pub fn unverified_dimensions(&self) -> impl Iterator<Item = Dimension> + '_ {
-        Dimension::ALL.into_iter().filter(|dimension| self.dimension_score(*dimension).is_none())
+    pub fn unverified_dimensions(&self) -> impl Iterator<Item = IhsanDimension> + '_ {
+        IhsanDimension::ALL
+            .into_iter()
+            .filter(|dimension| self.dimension_score(*dimension).is_none())
     }
 
     /// Returns the overall quality score if enough of its dimensions are verified: all of those in `must_verify`, and a
@@ -218,22 +221,22 @@ impl IhsanAssessment {
     /// [`TooFewVerifiedDimensions`], which names what is missing.
     pub fn score_if_enough_verified(
         &self,
-        must_verify: &[Dimension],
+        must_verify: &[IhsanDimension],
         coverage_min: Score,
     ) -> Result<Score, TooFewVerifiedDimensions> {
-        let missing: Vec<Dimension> = self
+        let missing: Vec<IhsanDimension> = self
             .unverified_dimensions()
             .filter(|dimension| must_verify.contains(dimension))
             .collect();
-        let coverage = self.verified_fraction();
+        let coverage = self.verified_weight_fraction();
         match self.score() {
             Some(score) if missing.is_empty() && coverage >= coverage_min => Ok(score),
             _ => Err(TooFewVerifiedDimensions { missing, coverage, coverage_min }),
         }
     }
 
-    fn verified_scores(&self) -> impl Iterator<Item = (Dimension, Score)> + '_ {
-        Dimension::ALL
+    fn verified_scores(&self) -> impl Iterator<Item = (IhsanDimension, Score)> + '_ {
+        IhsanDimension::ALL
             .into_iter()
             .filter_map(|dimension| self.dimension_score(dimension).map(|value| (dimension, value)))
     }
@@ -242,12 +245,13 @@ impl IhsanAssessment {
 /// Serializes the assessment for a gate receipt: the overall score, the verified fraction, and each dimension's result.
 impl Serialize for IhsanAssessment {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let unverified: Vec<&str> = self.unverified_dimensions().map(Dimension::as_str).collect();
+        let unverified: Vec<&str> =
+            self.unverified_dimensions().map(IhsanDimension::as_str).collect();
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("scorer", SCORER)?;
         map.serialize_entry("version", VERSION)?;
         map.serialize_entry("score", &self.score())?;
-        map.serialize_entry("coverage", &self.verified_fraction())?;
+        map.serialize_entry("coverage", &self.verified_weight_fraction())?;
         map.serialize_entry("unverified", &unverified)?;
         map.serialize_entry("dimensions", &IhsanDimensionsJson(self))?;
         map.end()
@@ -265,7 +269,7 @@ enum DimensionResultJson {
 
 impl Serialize for IhsanDimensionsJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(Dimension::ALL.into_iter().map(|dimension| {
+        serializer.collect_map(IhsanDimension::ALL.into_iter().map(|dimension| {
             let weight = dimension.weight_percent();
             let entry = match self.0.evidence[dimension as usize] {
                 Ok((value, evidence)) => {

@@ -73,7 +73,7 @@ impl CredentialLeakFilter {
     }
 
     /// Returns the buffered text. Call this only after the gates have passed the whole completion.
-    pub fn finish(&mut self) -> String {
+    pub fn take_remaining_unscanned(&mut self) -> String {
         self.text.split_off(self.released)
     }
 
@@ -104,7 +104,7 @@ mod tests {
             .chunks(piece_chars)
             .map(|it| guard.push(&String::from_iter(it), |_| is_known))
             .collect();
-        (released, guard.finish())
+        (released, guard.take_remaining_unscanned())
     }
 
     #[test]

@@ -254,7 +254,7 @@ impl RedactionPlaceholderMap {
 
     /// Drains a stream's `buffer` and returns its text with placeholders replaced by the original secrets. A suffix
     /// that may be the start of a placeholder stays in the buffer.
-    pub fn drain_and_restore_secrets(&self, buffer: &mut String, is_json: bool) -> String {
+    pub fn restore_secrets_in_stream(&self, buffer: &mut String, is_json: bool) -> String {
         let is_begun = |rest: &str| {
             let next = self
                 .entries
@@ -377,7 +377,7 @@ mod tests {
             let mut letters = sent.chars();
             for size in sizes {
                 buffer.extend(letters.by_ref().take(size));
-                restored += &placeholders.drain_and_restore_secrets(&mut buffer, true);
+                restored += &placeholders.restore_secrets_in_stream(&mut buffer, true);
             }
             prop_assert_eq!(restored + &buffer, text.replace('"', "\\\""));
         }

@@ -106,7 +106,7 @@ impl ScoreSource {
 
 /// Score that a gate compares with its threshold: the measured or the caller-reported one, and which of the two it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EffectiveScore {
+pub struct ScoreWithSource {
     /// Score to compare with the threshold; `None` exactly when the source is [`ScoreSource::Unavailable`].
     pub score: Option<Score>,
     /// Whether the score was measured by this node, reported by the caller or unavailable.
@@ -116,14 +116,17 @@ pub struct EffectiveScore {
 /// Combines a score measured by this node with one claimed by the caller.
 ///
 /// With both, the lower wins, so a claim never raises a measurement. With neither, the score is unavailable.
-pub fn effective_score(measured: Option<Score>, claimed: Option<Score>) -> EffectiveScore {
+pub fn min_of_measured_and_claimed(
+    measured: Option<Score>,
+    claimed: Option<Score>,
+) -> ScoreWithSource {
     let (score, source) = match (measured, claimed) {
         (Some(measured), Some(claimed)) if claimed < measured => (claimed, ScoreSource::Claimed),
         (Some(measured), _) => (measured, ScoreSource::Measured),
         (None, Some(claimed)) => (claimed, ScoreSource::Claimed),
-        (None, None) => return EffectiveScore { score: None, source: ScoreSource::Unavailable },
+        (None, None) => return ScoreWithSource { score: None, source: ScoreSource::Unavailable },
     };
-    EffectiveScore { score: Some(score), source }
+    ScoreWithSource { score: Some(score), source }
 }
 
 #[cfg(test)]
@@ -170,8 +173,8 @@ mod tests {
         fn a_claim_never_raises_a_measurement(measured in 0.0..=1.0f64, claimed in 0.0..=1.0f64) {
             let measured = Score::try_from(measured).unwrap();
             let claimed = Score::try_from(claimed).unwrap();
-            let alone = effective_score(Some(measured), None).score.unwrap();
-            let joined = effective_score(Some(measured), Some(claimed)).score.unwrap();
+            let alone = min_of_measured_and_claimed(Some(measured), None).score.unwrap();
+            let joined = min_of_measured_and_claimed(Some(measured), Some(claimed)).score.unwrap();
             prop_assert!(joined <= alone);
             prop_assert_eq!(joined, measured.min(claimed));
         }
@@ -180,12 +183,15 @@ mod tests {
     #[test]
     fn without_measurement_and_claim_there_is_no_score() {
         assert_eq!(
-            effective_score(None, None),
-            EffectiveScore { score: None, source: ScoreSource::Unavailable }
+            min_of_measured_and_claimed(None, None),
+            ScoreWithSource { score: None, source: ScoreSource::Unavailable }
         );
-        assert_eq!(effective_score(None, Some(Score::ONE)).source, ScoreSource::Claimed);
         assert_eq!(
-            effective_score(Some(Score::ZERO), Some(Score::ONE)).source,
+            min_of_measured_and_claimed(None, Some(Score::ONE)).source,
+            ScoreSource::Claimed
+        );
+        assert_eq!(
+            min_of_measured_and_claimed(Some(Score::ZERO), Some(Score::ONE)).source,
             ScoreSource::Measured
         );
     }

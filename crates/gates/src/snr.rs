@@ -92,35 +92,35 @@ impl SnrReport {
     }
 
     /// Serializes the component scores and raw text statistics as JSON for a gate receipt.
-    pub fn evidence(&self) -> Value {
+    pub fn to_evidence_json(&self) -> Value {
         let figures = &self.features;
         json!({
-            "balance": json_number(self.balance.value()),
-            "diversity": json_number(self.diversity.value()),
+            "balance": canonical_json_number(self.balance.value()),
+            "diversity": canonical_json_number(self.diversity.value()),
             "figures": {
-                "alike": json_number(figures.alike),
-                "blob": json_number(figures.blob),
-                "function_share": json_number(figures.function_share),
-                "invisible": json_number(figures.invisible),
-                "letter_bits": json_number(figures.letter_bits),
-                "natural_share": json_number(figures.natural_share),
-                "odd_spans": json_number(figures.odd_spans),
-                "order_bits": json_number(figures.order_bits),
-                "recurring": json_number(figures.recurring),
-                "repeated": json_number(figures.repeated),
-                "sentence_words": json_number(figures.sentence_words),
-                "type_token": json_number(figures.type_token),
+                "alike": canonical_json_number(figures.alike),
+                "blob": canonical_json_number(figures.blob),
+                "function_share": canonical_json_number(figures.function_share),
+                "invisible": canonical_json_number(figures.invisible),
+                "letter_bits": canonical_json_number(figures.letter_bits),
+                "natural_share": canonical_json_number(figures.natural_share),
+                "odd_spans": canonical_json_number(figures.odd_spans),
+                "order_bits": canonical_json_number(figures.order_bits),
+                "recurring": canonical_json_number(figures.recurring),
+                "repeated": canonical_json_number(figures.repeated),
+                "sentence_words": canonical_json_number(figures.sentence_words),
+                "type_token": canonical_json_number(figures.type_token),
             },
-            "grounding": self.grounding.map(|grounding| json_number(grounding.value())),
-            "noise": json_number(self.noise.value()),
-            "signal": json_number(self.signal.value()),
+            "grounding": self.grounding.map(|grounding| canonical_json_number(grounding.value())),
+            "noise": canonical_json_number(self.noise.value()),
+            "signal": canonical_json_number(self.signal.value()),
             "words": self.words,
         })
     }
 }
 
 /// Encodes whole numbers as integers, as canonical JSON does, so that they round-trip.
-fn json_number(value: f64) -> Value {
+fn canonical_json_number(value: f64) -> Value {
     let whole = value as i64;
     if whole as f64 == value { Value::from(whole) } else { Value::from(value) }
 }
@@ -152,7 +152,7 @@ pub fn measure_snr(text: &str, sources: &[&str]) -> Result<SnrReport, SnrError> 
     }
 
     let has_sources = sources.iter().any(|source| !source.trim_ascii().is_empty());
-    let index = has_sources.then(|| grounding::SourceIndex::from_sources(sources));
+    let index = has_sources.then(|| grounding::GroundingSourceIndex::from_sources(sources));
     let tally = tally::TextStats::from_text(text, index.as_ref());
     if tally.non_numeric_word_count() < WORDS_MIN {
         return Err(SnrError::TooShort { words: tally.non_numeric_word_count() });
@@ -160,7 +160,7 @@ pub fn measure_snr(text: &str, sources: &[&str]) -> Result<SnrReport, SnrError> 
     if tally.is_non_english() {
         return Err(SnrError::UnknownLanguage);
     }
-    Ok(compute_snr(&tally))
+    Ok(snr_report_from_stats(&tally))
 }
 
 /// Largest text, in bytes, whose words are first counted cheaply to see whether it is too short to score.
@@ -199,7 +199,7 @@ fn to_score(value: f64) -> Score {
     Score::try_from(round_to_4_decimals(value.clamp(0.0, 1.0))).unwrap_or(Score::ZERO)
 }
 
-fn compute_snr(tally: &tally::TextStats) -> SnrReport {
+fn snr_report_from_stats(tally: &tally::TextStats) -> SnrReport {
     let figures = tally.features();
     let signal = linear_ramp(figures.letter_bits, 5.2, 4.2)
         * linear_ramp(figures.function_share, 0.02, 0.16)

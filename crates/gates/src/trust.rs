@@ -43,14 +43,14 @@ impl Reputation {
     }
 
     /// Reason for rejecting the sender at `now_ms`, if any.
-    pub fn block_reason(&self, now_ms: i64, settings: &TrustSettings) -> Option<SenderBlocked> {
+    pub fn block_reason(&self, now_ms: i64, settings: &TrustSettings) -> Option<SenderBlockReason> {
         if self.cooldown_until_ms > now_ms {
             let left_ms = self.cooldown_until_ms.saturating_sub(now_ms);
-            return Some(SenderBlocked::Cooldown { seconds: (left_ms - 1) / 1000 + 1 });
+            return Some(SenderBlockReason::Cooldown { seconds: (left_ms - 1) / 1000 + 1 });
         }
         let trust = self.trust_at(now_ms, settings);
         (trust < settings.minimum)
-            .then_some(SenderBlocked::Trust { trust, minimum: settings.minimum })
+            .then_some(SenderBlockReason::Trust { trust, minimum: settings.minimum })
     }
 
     fn is_recovered(&self, now_ms: i64, settings: &TrustSettings) -> bool {
@@ -60,7 +60,7 @@ impl Reputation {
 
 /// Reason why the gates block all messages from a sender, such as a temporary penalty (cooldown).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SenderBlocked {
+pub enum SenderBlockReason {
     /// The sender is temporarily blocked as a penalty.
     #[error("the sender is temporarily blocked (cooldown); {seconds} s remaining")]
     Cooldown {
@@ -224,7 +224,7 @@ mod tests {
         }
         let change = book.penalize(&sender(1), &[trust(0.25)], &terms(), NOW).unwrap();
         assert_eq!(change.reputation.trust, Score::ZERO);
-        let refusal = SenderBlocked::Trust { trust: Score::ZERO, minimum: score(0.25) };
+        let refusal = SenderBlockReason::Trust { trust: Score::ZERO, minimum: score(0.25) };
         assert_eq!(change.reputation.block_reason(NOW, &terms()), Some(refusal));
         assert!(change.reputation.block_reason(NOW + DAY_MS / 2 - 1000, &terms()).is_some());
         assert_eq!(change.reputation.block_reason(NOW + DAY_MS / 2, &terms()), None);
@@ -245,10 +245,10 @@ mod tests {
         let standing = book.reputation_of(&sender(1));
         assert_eq!(
             standing.block_reason(NOW, &terms()),
-            Some(SenderBlocked::Cooldown { seconds: 60 })
+            Some(SenderBlockReason::Cooldown { seconds: 60 })
         );
         let last = standing.block_reason(NOW + 59_999, &terms());
-        assert_eq!(last, Some(SenderBlocked::Cooldown { seconds: 1 }));
+        assert_eq!(last, Some(SenderBlockReason::Cooldown { seconds: 1 }));
         assert_eq!(standing.block_reason(NOW + 60_000, &terms()), None);
         assert_eq!(standing.trust, Score::ONE);
     }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::time::Instant;
 
-use bizra_hunter::{CusumAnomalyDetector, Hunter, MetricSample, MonitoredSignal};
+use bizra_hunter::{CusumAnomalyDetector, Hunter, MetricSample, MonitoredMetric};
 
 fn resident_mib() -> f64 {
     let status = read_to_string("/proc/self/status").unwrap();
@@ -33,7 +33,7 @@ fn measure_overhead() {
     for look in 0..256_u32 {
         let reading = |at: u32| {
             MetricSample::new(
-                [MonitoredSignal::Flood, MonitoredSignal::Queue][at as usize % 2],
+                [MonitoredMetric::Flood, MonitoredMetric::Queue][at as usize % 2],
                 format!("key:user-{at}"),
                 f64::from((at + look * 7) % 23),
             )
@@ -75,7 +75,7 @@ impl LabelledSeries {
         let mut detector = CusumAnomalyDetector::default();
         let judge = |value: &f64| {
             detector.observe_metric_reading(
-                MonitoredSignal::FirstToken.detector_rule(),
+                MonitoredMetric::FirstToken.anomaly_condition(),
                 *value,
                 1.0,
             );

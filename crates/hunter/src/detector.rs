@@ -28,7 +28,7 @@ const THRESHOLD_MAX: f64 = 10.0;
 
 /// Condition under which a metric's time series counts as anomalous.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum DetectorRule {
+pub enum AnomalyCondition {
     /// The value is above `floor` and above `factor` times its baseline, the 90th percentile.
     ///
     /// The baseline excludes the newest quarter of the history, so that it does not follow a slow drift.
@@ -80,33 +80,33 @@ impl CusumAnomalyDetector {
     }
 
     /// Processes a reading, which must be finite and non-negative; for a ratio, `value` out of `total`.
-    pub fn observe_metric_reading(&mut self, rule: DetectorRule, value: f64, total: f64) {
+    pub fn observe_metric_reading(&mut self, rule: AnomalyCondition, value: f64, total: f64) {
         self.ticks = self.ticks.saturating_add(1);
         let step = match rule {
-            DetectorRule::Rise { factor, floor } => {
-                self.level_shift_alarm_increment(value, 9, |usual| {
+            AnomalyCondition::Rise { factor, floor } => {
+                self.cusum_step_for_level_shift(value, 9, |usual| {
                     value / (factor * usual).max(floor)
                 })
             }
-            DetectorRule::Fall(factor) => {
-                self.level_shift_alarm_increment(value, 1, |usual| usual / factor / value)
+            AnomalyCondition::Fall(factor) => {
+                self.cusum_step_for_level_shift(value, 1, |usual| usual / factor / value)
             }
-            DetectorRule::FailureRatio(least) => {
-                self.failure_ratio_score_delta(least, value, total)
+            AnomalyCondition::FailureRatio(least) => {
+                self.cusum_step_for_failure_ratio(least, value, total)
             }
-            DetectorRule::Burst(least) => {
+            AnomalyCondition::Burst(least) => {
                 self.value = self.value * COUNT_DECAY + value;
                 // The 0.8 allows for the decay of a burst's first events before its last one arrives.
                 let excess = self.value / (0.8 * least + 4.0 * self.baseline);
                 self.update_baseline();
                 if excess >= 1.0 { 1.0 } else { -0.2 }
             }
-            DetectorRule::Limit(limit, looks) => {
+            AnomalyCondition::Limit(limit, looks) => {
                 (self.value, self.baseline) = (value, limit);
                 // Slightly more than 1, so that rounding cannot leave the sum just below the threshold.
                 (if value >= limit { 1.001 } else { -1.0 }) / f64::from(looks)
             }
-            DetectorRule::Silence(least) => self.no_traffic_score_delta(least, value),
+            AnomalyCondition::Silence(least) => self.cusum_step_for_traffic_loss(least, value),
         };
         let needed = self.learned_threshold.max(1.0);
         self.evidence = (self.evidence + step).clamp(0.0, needed + 1.0);
@@ -118,7 +118,7 @@ impl CusumAnomalyDetector {
     ///
     /// `excess` is 1 at the threshold. An alarm takes six ticks just above it and three far above it, because one short
     /// stall of the machine can span two ticks.
-    fn level_shift_alarm_increment(
+    fn cusum_step_for_level_shift(
         &mut self,
         value: f64,
         baseline_decile: usize,
@@ -156,7 +156,7 @@ impl CusumAnomalyDetector {
     ///
     /// An alarm fires on the seventh tick at the earliest, so that the half minute for which a redeployed backend's
     /// circuit breaker is open raises none.
-    fn failure_ratio_score_delta(
+    fn cusum_step_for_failure_ratio(
         &mut self,
         alarm_ratio_min: f64,
         failures: f64,
@@ -181,7 +181,7 @@ impl CusumAnomalyDetector {
         }
     }
 
-    fn no_traffic_score_delta(&mut self, baseline_min: f64, value: f64) -> f64 {
+    fn cusum_step_for_traffic_loss(&mut self, baseline_min: f64, value: f64) -> f64 {
         self.value = value;
         // After ten minutes, silence becomes the baseline.
         self.baseline += if value > 0.0 { 0.05 } else { 0.02 } * (value - self.baseline);

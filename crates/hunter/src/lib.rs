@@ -1,6 +1,6 @@
 //! Anomaly detection on the metrics of a node and its clients.
 //!
-//! A [`Hunter`] takes [`MetricSample`]s on each tick and maintains alerts ([`Finding`]s). It has no clock and takes
+//! A [`Hunter`] takes [`MetricSample`]s on each tick and maintains alerts ([`AnomalyAlert`]s). It has no clock and takes
 //! no action, so the same readings always give the same alerts.
 //!
 //! # Example
@@ -8,10 +8,10 @@
 //! An alert opens once an actor has been down for three ticks.
 //!
 //! ```
-//! use bizra_hunter::{Hunter, MetricSample, MonitoredSignal};
+//! use bizra_hunter::{Hunter, MetricSample, MonitoredMetric};
 //!
 //! let mut hunter = Hunter::new(10_000, Vec::new());
-//! let samples = || vec![MetricSample::new(MonitoredSignal::ActorDown, "store", 1.0)];
+//! let samples = || vec![MetricSample::new(MonitoredMetric::ActorDown, "store", 1.0)];
 //! assert!(hunter.tick(0, samples()).is_empty());
 //! assert!(hunter.tick(10_000, samples()).is_empty());
 //!
@@ -27,10 +27,10 @@ mod timeline;
 
 use std::collections::{BTreeMap, VecDeque};
 
-pub use detector::{CusumAnomalyDetector, DetectorRule};
+pub use detector::{AnomalyCondition, CusumAnomalyDetector};
 use serde::{Deserialize, Serialize};
-pub use signal::{FindingSeverity, MonitoredSignal};
-pub use timeline::Symptom;
+pub use signal::{AlertSeverity, MonitoredMetric};
+pub use timeline::IncidentTimelineEntry;
 use utoipa::ToSchema;
 
 /// Maximum number of time series per metric, so that many API keys or stored patterns cannot crowd out the node's own
@@ -56,7 +56,7 @@ const GROUP_TICKS: u64 = 12;
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricSample {
     /// Metric that was measured.
-    pub signal: MonitoredSignal,
+    pub signal: MonitoredMetric,
     /// The actor, backend, account or member that was measured; empty for the whole node.
     pub subject: String,
     /// Display name of the measured actor, backend, account or member, if it differs from `subject`. A rename does not
@@ -72,24 +72,25 @@ pub struct MetricSample {
 
 impl MetricSample {
     /// Creates a reading with a `total` of 1 and no name or note.
-    pub fn new(signal: MonitoredSignal, subject: impl Into<String>, value: f64) -> Self {
+    pub fn new(signal: MonitoredMetric, subject: impl Into<String>, value: f64) -> Self {
         Self { signal, subject: subject.into(), name: None, value, total: 1.0, note: None }
     }
 }
 
 /// An alert about an anomaly in a monitored metric.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct Finding {
+#[schema(as = Finding)]
+pub struct AnomalyAlert {
     /// Alert id.
     pub id: u32,
     /// Id of the first of the alerts that started at about the same time.
     pub group: u32,
     /// Metric in which the anomaly was detected.
-    pub signal: MonitoredSignal,
+    pub signal: MonitoredMetric,
     /// Actor, backend, account or peer id that the alert is about; empty for the whole node.
     pub subject: String,
     /// Urgency of the alert.
-    pub severity: FindingSeverity,
+    pub severity: AlertSeverity,
     /// Description of the anomaly when it was detected.
     pub summary: String,
     /// A possible harmless cause of the anomaly.
@@ -101,7 +102,7 @@ pub struct Finding {
     /// Description of the rule that fired.
     pub rule: String,
     /// The readings that led to the alert, oldest first.
-    pub evidence: Vec<EvidencePoint>,
+    pub evidence: Vec<AlertEvidenceSample>,
     /// Detection time, in Unix milliseconds.
     pub since_ms: u64,
     /// Time at which the anomaly ended or became the baseline, in Unix milliseconds; null while it lasts.
@@ -112,12 +113,13 @@ pub struct Finding {
     pub is_closed: bool,
     /// Reason and expiry of the muting of this alert's notifications; null unless the alert is silenced.
     #[schema(required)]
-    pub silenced: Option<Silenced>,
+    pub silenced: Option<AlertSilence>,
 }
 
 /// A timestamped metric reading, attached to an alert as evidence.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct EvidencePoint {
+#[schema(as = EvidencePoint)]
+pub struct AlertEvidenceSample {
     /// Time of the reading, in Unix milliseconds.
     pub at_ms: u64,
     /// Measured value in the metric's unit: seconds, bytes, a count, or a ratio from 0 to 1.
@@ -126,7 +128,8 @@ pub struct EvidencePoint {
 
 /// Muting of an acknowledged alert's notifications until a given time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Silenced {
+#[schema(as = Silenced)]
+pub struct AlertSilence {
     /// Reason that the operator gave for muting the alert.
     pub reason: String,
     /// End of the muting in Unix milliseconds; recurrences of the alert are also muted until then.
@@ -136,7 +139,7 @@ pub struct Silenced {
 #[derive(Debug, Default)]
 struct MonitoredSeries {
     detector: CusumAnomalyDetector,
-    recent: VecDeque<EvidencePoint>,
+    recent: VecDeque<AlertEvidenceSample>,
     last_tick: u64,
     name: Option<String>,
     note: Option<String>,
@@ -147,15 +150,15 @@ struct MonitoredSeries {
 pub struct Hunter {
     interval_ms: u64,
     ticks: u64,
-    series: BTreeMap<MonitoredSignal, BTreeMap<String, MonitoredSeries>>,
-    findings: Vec<Finding>,
+    series: BTreeMap<MonitoredMetric, BTreeMap<String, MonitoredSeries>>,
+    findings: Vec<AnomalyAlert>,
     timeline: timeline::FailureTimeline,
     dropped: u64,
 }
 
 impl Hunter {
     /// Creates a detector with the tick interval `interval_ms` and the alerts of a previous run. Baselines are relearned.
-    pub fn new(interval_ms: u64, findings: Vec<Finding>) -> Self {
+    pub fn new(interval_ms: u64, findings: Vec<AnomalyAlert>) -> Self {
         Self {
             interval_ms,
             ticks: 0,
@@ -167,7 +170,7 @@ impl Hunter {
     }
 
     /// Open and past alerts, oldest first.
-    pub fn findings(&self) -> &[Finding] {
+    pub fn open_and_past_alerts(&self) -> &[AnomalyAlert] {
         &self.findings
     }
 
@@ -182,15 +185,15 @@ impl Hunter {
     }
 
     /// Lists the failures and alerts around the most recent incident, with likely causes before their effects.
-    pub fn last_incident_symptoms(&self) -> Vec<Symptom> {
+    pub fn last_incident_timeline(&self) -> Vec<IncidentTimelineEntry> {
         self.timeline.last_incident(&self.findings, self.interval_ms)
     }
 
     /// Silences an alert, or its latest recurrence, and returns it; `None` if the id is unknown.
-    pub fn silence(&mut self, id: u32, silenced: Silenced) -> Option<Finding> {
+    pub fn silence(&mut self, id: u32, silenced: AlertSilence) -> Option<AnomalyAlert> {
         let named = self.findings.iter().find(|it| it.id == id)?.clone();
         let is_same =
-            |it: &&mut Finding| (it.signal, &it.subject) == (named.signal, &named.subject);
+            |it: &&mut AnomalyAlert| (it.signal, &it.subject) == (named.signal, &named.subject);
         let finding = self.findings.iter_mut().rfind(is_same)?;
         (finding.silenced, finding.is_closed) = (Some(silenced), false);
         Some(finding.clone())
@@ -200,15 +203,15 @@ impl Hunter {
     ///
     /// These are the unsilenced alerts that have opened, have closed after the cool-down, or are still firing when
     /// their silence expires.
-    pub fn tick(&mut self, now_ms: u64, readings: Vec<MetricSample>) -> Vec<Finding> {
+    pub fn tick(&mut self, now_ms: u64, readings: Vec<MetricSample>) -> Vec<AnomalyAlert> {
         self.ticks += 1;
         readings.into_iter().for_each(|reading| self.observe(now_ms, reading));
         for (signal, all) in &mut self.series {
             all.retain(|_, series| {
                 if series.last_tick < self.ticks
-                    && matches!(signal.detector_rule(), DetectorRule::Burst(_))
+                    && matches!(signal.anomaly_condition(), AnomalyCondition::Burst(_))
                 {
-                    series.detector.observe_metric_reading(signal.detector_rule(), 0.0, 1.0);
+                    series.detector.observe_metric_reading(signal.anomaly_condition(), 0.0, 1.0);
                 } else if self.ticks - series.last_tick == STALE_TICKS {
                     series.detector.clear_alarm();
                 }
@@ -233,17 +236,17 @@ impl Hunter {
         self.timeline.record_if_failure(at_ms, self.interval_ms, &reading);
         let MetricSample { signal, subject, name, value, total, note } = reading;
         let series = all.entry(subject).or_default();
-        series.detector.observe_metric_reading(signal.detector_rule(), value, total);
+        series.detector.observe_metric_reading(signal.anomaly_condition(), value, total);
         if series.recent.len() == EVIDENCE_MAX {
             series.recent.pop_front();
         }
-        series.recent.push_back(EvidencePoint { at_ms, value: (value / total) as f32 });
+        series.recent.push_back(AlertEvidenceSample { at_ms, value: (value / total) as f32 });
         (series.last_tick, series.name, series.note) = (self.ticks, name, note);
     }
 
     /// Resolves alerts whose anomaly has ended, reopens recurring ones, and unmutes those whose silence period has
     /// expired.
-    fn update_existing_alerts(&mut self, now_ms: u64) -> Vec<Finding> {
+    fn update_existing_alerts(&mut self, now_ms: u64) -> Vec<AnomalyAlert> {
         let mut news = Vec::new();
         for finding in self.findings.iter_mut().filter(|it| !it.is_closed) {
             let series = self.series.get(&finding.signal).and_then(|all| all.get(&finding.subject));
@@ -264,7 +267,7 @@ impl Hunter {
         news
     }
 
-    fn open_new_alerts(&mut self, now_ms: u64) -> Vec<Finding> {
+    fn open_new_alerts(&mut self, now_ms: u64) -> Vec<AnomalyAlert> {
         let (mut news, findings) = (Vec::new(), &mut self.findings);
         for (&signal, all) in &self.series {
             for (subject, series) in all.iter().filter(|(_, it)| it.detector.is_alarmed()) {
@@ -280,7 +283,8 @@ impl Hunter {
                 let finding =
                     series.build_alert(id, near.map_or(id, |it| it.group), signal, subject, now_ms);
                 if findings.len() >= FINDINGS_MAX {
-                    let worth = |it: &Finding| (it.resolved_ms.is_none(), it.silenced.is_some());
+                    let worth =
+                        |it: &AnomalyAlert| (it.resolved_ms.is_none(), it.silenced.is_some());
                     findings.remove(
                         (0..findings.len()).min_by_key(|at| worth(&findings[*at])).unwrap_or(0),
                     );
@@ -298,16 +302,16 @@ impl MonitoredSeries {
         &self,
         id: u32,
         group: u32,
-        signal: MonitoredSignal,
+        signal: MonitoredMetric,
         subject: &str,
         since_ms: u64,
-    ) -> Finding {
-        let (terms, name) = (signal.spec(), self.name.as_deref().unwrap_or(subject));
+    ) -> AnomalyAlert {
+        let (terms, name) = (signal.alert_spec(), self.name.as_deref().unwrap_or(subject));
         let [summary, innocent, remedy] = terms.templates.map(|text| {
             let [value, usual] = [self.detector.value, self.detector.baseline].map(terms.unit);
             text.replace("{value}", &value).replace("{usual}", &usual).replace("{subject}", name)
         });
-        Finding {
+        AnomalyAlert {
             id,
             group,
             signal,

@@ -3,12 +3,13 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::DetectorRule;
+use crate::AnomalyCondition;
 
 /// Urgency of an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub enum FindingSeverity {
+#[schema(as = FindingSeverity)]
+pub enum AlertSeverity {
     /// Needs attention when convenient.
     Notice,
     /// Needs attention today.
@@ -23,7 +24,7 @@ pub enum FindingSeverity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingSignal)]
-pub enum MonitoredSignal {
+pub enum MonitoredMetric {
     /// 1 if free space is below twice the store's minimum, or the store rejects writes.
     DiskFull,
     /// Fraction of the free disk space that would be used up in an hour.
@@ -85,9 +86,9 @@ pub enum MonitoredSignal {
     FeedbackBurst,
 }
 
-pub(crate) struct SignalAlertSpec {
-    pub(crate) rule: DetectorRule,
-    pub(crate) severity: FindingSeverity,
+pub(crate) struct MetricAlertSpec {
+    pub(crate) rule: AnomalyCondition,
+    pub(crate) severity: AlertSeverity,
     pub(crate) unit: fn(f64) -> String,
     /// Name of the web UI page that alerts for this metric link to.
     pub(crate) view: &'static str,
@@ -115,17 +116,17 @@ fn format_megabytes(value: f64) -> String {
     format!("{:.0} MB", value / 1e6)
 }
 
-impl MonitoredSignal {
+impl MonitoredMetric {
     /// Condition under which this metric counts as anomalous.
-    pub fn detector_rule(self) -> DetectorRule {
-        self.spec().rule
+    pub fn anomaly_condition(self) -> AnomalyCondition {
+        self.alert_spec().rule
     }
 
     #[rustfmt::skip]
-    pub(crate) fn spec(self) -> SignalAlertSpec {
-        use DetectorRule::{Burst, Fall, Limit, Rise, FailureRatio, Silence};
-        use FindingSeverity::{Critical, Notice, Warning};
-        let terms = |rule, severity, unit: fn(f64) -> String, view, words| SignalAlertSpec { rule, severity, unit, view, templates: words };
+    pub(crate) fn alert_spec(self) -> MetricAlertSpec {
+        use AnomalyCondition::{Burst, Fall, Limit, Rise, FailureRatio, Silence};
+        use AlertSeverity::{Critical, Notice, Warning};
+        let terms = |rule, severity, unit: fn(f64) -> String, view, words| MetricAlertSpec { rule, severity, unit, view, templates: words };
         match self {
             Self::DiskFull => terms(Limit(1.0, 1), Critical, format_number, "health", [
                 "The disk is nearly full or rejects writes, so answers cannot be sealed.",
@@ -276,31 +277,31 @@ impl MonitoredSignal {
     }
 }
 
-impl SignalAlertSpec {
+impl MetricAlertSpec {
     /// Describes, for humans, the condition under which this monitored metric raises an alert.
     pub(crate) fn describe_rule(&self) -> String {
         let unit = self.unit;
         match self.rule {
-            DetectorRule::Rise { factor, floor } => {
+            AnomalyCondition::Rise { factor, floor } => {
                 format!(
                     "above {} and above {factor} times the baseline (90th percentile)",
                     unit(floor)
                 )
             }
-            DetectorRule::Fall(factor) => {
+            AnomalyCondition::Fall(factor) => {
                 format!("below the baseline (10th percentile) by a factor of {factor}")
             }
-            DetectorRule::FailureRatio(least) => format!(
+            AnomalyCondition::FailureRatio(least) => format!(
                 "closer to {} or four times the baseline ratio, whichever is higher, than to the baseline, for at least 7 samples",
                 unit(least)
             ),
-            DetectorRule::Burst(least) => {
+            AnomalyCondition::Burst(least) => {
                 format!("{least} more than four times the baseline count within minutes")
             }
-            DetectorRule::Limit(limit, looks) => {
+            AnomalyCondition::Limit(limit, looks) => {
                 format!("{} or more in {looks} samples", unit(limit))
             }
-            DetectorRule::Silence(least) => {
+            AnomalyCondition::Silence(least) => {
                 format!("zero for 6 samples, after an average of {least} or more for 60 samples")
             }
         }

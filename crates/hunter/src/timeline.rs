@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::{Finding, MetricSample, MonitoredSignal, append_note};
+use crate::{AnomalyAlert, MetricSample, MonitoredMetric, append_note};
 
 const FAILURES_MAX: usize = 512;
 /// Maximum gap, in sampling intervals, between failures that count as one incident.
@@ -13,11 +13,12 @@ const GAP_TICKS: u64 = 6;
 
 /// A failure or alert in the timeline of an incident, as shown by `bizra why`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
-pub struct Symptom {
+#[schema(as = Symptom)]
+pub struct IncidentTimelineEntry {
     /// Time of the first occurrence, in Unix milliseconds.
     pub at_ms: u64,
     /// Metric in which the failure was observed.
-    pub signal: MonitoredSignal,
+    pub signal: MonitoredMetric,
     /// Description of the symptom.
     pub summary: String,
 }
@@ -42,12 +43,12 @@ fn describe_failure(
     let times = || if *value == 1.0 { "once".to_owned() } else { format!("{value} times") };
     let sentence = match signal {
         _ if *value < 1.0 => return None,
-        MonitoredSignal::Restarts => format!("{subject} failed {}.", times()),
-        MonitoredSignal::ActorDown => format!("{subject} was down."),
-        MonitoredSignal::BackendFailures => format!("Requests to {subject} failed {}.", times()),
-        MonitoredSignal::Mailbox => format!("The mailbox of {subject} was full."),
-        MonitoredSignal::Shed => format!("The queue of {subject} rejected a request {}.", times()),
-        MonitoredSignal::Errors => format!("Clients received an error {}.", times()),
+        MonitoredMetric::Restarts => format!("{subject} failed {}.", times()),
+        MonitoredMetric::ActorDown => format!("{subject} was down."),
+        MonitoredMetric::BackendFailures => format!("Requests to {subject} failed {}.", times()),
+        MonitoredMetric::Mailbox => format!("The mailbox of {subject} was full."),
+        MonitoredMetric::Shed => format!("The queue of {subject} rejected a request {}.", times()),
+        MonitoredMetric::Errors => format!("Clients received an error {}.", times()),
         _ => return None,
     };
     Some(append_note(sentence, note.as_deref()))
@@ -84,9 +85,9 @@ impl FailureTimeline {
     /// The latest cluster of failures, plus the alerts that were open during it.
     pub(crate) fn last_incident(
         &self,
-        findings: &[Finding],
+        findings: &[AnomalyAlert],
         tick_interval_ms: u64,
-    ) -> Vec<Symptom> {
+    ) -> Vec<IncidentTimelineEntry> {
         let Some(end_ms) = self.0.back().map(|last| last.last_ms) else { return Vec::new() };
         let (mut start_ms, mut chain) = (end_ms, Vec::new());
         for FailureRecord { first_ms, last_ms, reading } in self.0.iter().rev() {
@@ -94,7 +95,7 @@ impl FailureTimeline {
                 break;
             }
             start_ms = start_ms.min(*first_ms);
-            chain.extend(describe_failure(reading).map(|summary| Symptom {
+            chain.extend(describe_failure(reading).map(|summary| IncidentTimelineEntry {
                 at_ms: *first_ms,
                 signal: reading.signal,
                 summary,
@@ -105,8 +106,8 @@ impl FailureTimeline {
             it.since_ms <= end_ms && it.resolved_ms.is_none_or(|at_ms| at_ms >= start_ms)
         });
         let open =
-            open.filter(|it| it.signal < MonitoredSignal::Errors && !told.contains(&it.signal));
-        chain.extend(open.map(|it| Symptom {
+            open.filter(|it| it.signal < MonitoredMetric::Errors && !told.contains(&it.signal));
+        chain.extend(open.map(|it| IncidentTimelineEntry {
             at_ms: it.since_ms,
             signal: it.signal,
             summary: it.summary.clone(),

@@ -2,7 +2,7 @@
 
 use std::f64::consts::TAU;
 
-use bizra_hunter::{Finding, Hunter, MetricSample, MonitoredSignal, Silenced};
+use bizra_hunter::{AlertSilence, AnomalyAlert, Hunter, MetricSample, MonitoredMetric};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -25,35 +25,35 @@ fn ordinary(look: u64, random: &mut StdRng) -> Vec<MetricSample> {
         ..MetricSample::new(signal, subject, value)
     };
     let mut readings = vec![
-        share(MonitoredSignal::Errors, "", failed, total),
-        share(MonitoredSignal::BackendFailures, "edge", failed, total),
-        share(MonitoredSignal::Refusals, "", of(total, 0.02), total),
-        MetricSample::new(MonitoredSignal::Restarts, "edge", is_deployed.into()),
-        MetricSample::new(MonitoredSignal::Queue, "edge", of(total, 0.1)),
-        MetricSample::new(MonitoredSignal::Silence, "", total),
+        share(MonitoredMetric::Errors, "", failed, total),
+        share(MonitoredMetric::BackendFailures, "edge", failed, total),
+        share(MonitoredMetric::Refusals, "", of(total, 0.02), total),
+        MetricSample::new(MonitoredMetric::Restarts, "edge", is_deployed.into()),
+        MetricSample::new(MonitoredMetric::Queue, "edge", of(total, 0.1)),
+        MetricSample::new(MonitoredMetric::Silence, "", total),
     ];
     for (user, asked) in users.into_iter().enumerate().filter(|(_, asked)| *asked > 0.0) {
-        readings.push(MetricSample::new(MonitoredSignal::Flood, user.to_string(), asked));
-        readings.push(share(MonitoredSignal::Abandoned, &user.to_string(), of(asked, 0.05), asked));
+        readings.push(MetricSample::new(MonitoredMetric::Flood, user.to_string(), asked));
+        readings.push(share(MonitoredMetric::Abandoned, &user.to_string(), of(asked, 0.05), asked));
     }
     let mut noise = |width: f64| {
         let outlier = if random.random_bool(0.01) { 6.0 } else { 1.0 };
         (outlier * width * (0..3).map(|_| random.random_range(-1.0..1.0)).sum::<f64>()).exp()
     };
     readings.push(MetricSample::new(
-        MonitoredSignal::Memory,
+        MonitoredMetric::Memory,
         "engine",
         1e9 * (1.0 + 0.2 * load) * noise(0.01),
     ));
     if total > 0.0 {
-        readings.push(MetricSample::new(MonitoredSignal::Flood, "all", total));
+        readings.push(MetricSample::new(MonitoredMetric::Flood, "all", total));
         readings.push(MetricSample::new(
-            MonitoredSignal::FirstToken,
+            MonitoredMetric::FirstToken,
             "edge",
             0.4 * (1.0 + 0.5 * load) * noise(0.3),
         ));
         readings.push(MetricSample::new(
-            MonitoredSignal::TokenRate,
+            MonitoredMetric::TokenRate,
             "edge",
             40.0 / (1.0 + 0.3 * load) * noise(0.1),
         ));
@@ -66,7 +66,7 @@ fn news(
     seed: u64,
     looks: std::ops::Range<u64>,
     incident: impl Fn(u64, &mut MetricSample),
-) -> Vec<Finding> {
+) -> Vec<AnomalyAlert> {
     let (mut hunter, mut random) = (Hunter::new(EVERY_MS, Vec::new()), StdRng::seed_from_u64(seed));
     let look = |look| {
         let mut readings = ordinary(look, &mut random);
@@ -88,14 +88,14 @@ fn an_ordinary_day_has_one_false_finding_at_most_whenever_it_begins() {
 #[test]
 fn shifts_spikes_drifts_bursts_and_silence_are_found_once_and_resolve() {
     type Change = fn(f64, &MetricSample) -> f64;
-    let incidents: [(MonitoredSignal, u64, Change); 7] = [
-        (MonitoredSignal::FirstToken, 12, |_, it| it.value * 3.0),
-        (MonitoredSignal::FirstToken, 3, |_, it| it.value * 30.0),
-        (MonitoredSignal::TokenRate, 12, |_, it| it.value / 2.0),
-        (MonitoredSignal::Memory, 3 * HOUR, |looks, it| it.value * (1.0 + looks / 1440.0)),
-        (MonitoredSignal::Restarts, 13, |looks, _| (looks % 6.0 == 0.0).into()),
-        (MonitoredSignal::Errors, 7, |_, it| (it.total / 4.0).ceil()),
-        (MonitoredSignal::Silence, 8, |_, _| 0.0),
+    let incidents: [(MonitoredMetric, u64, Change); 7] = [
+        (MonitoredMetric::FirstToken, 12, |_, it| it.value * 3.0),
+        (MonitoredMetric::FirstToken, 3, |_, it| it.value * 30.0),
+        (MonitoredMetric::TokenRate, 12, |_, it| it.value / 2.0),
+        (MonitoredMetric::Memory, 3 * HOUR, |looks, it| it.value * (1.0 + looks / 1440.0)),
+        (MonitoredMetric::Restarts, 13, |looks, _| (looks % 6.0 == 0.0).into()),
+        (MonitoredMetric::Errors, 7, |_, it| (it.total / 4.0).ceil()),
+        (MonitoredMetric::Silence, 8, |_, _| 0.0),
     ];
     for (signal, looks, change) in incidents {
         let during = DAY / 2..DAY / 2 + looks;
@@ -115,7 +115,7 @@ fn begun(looks: u64, is_slow: impl Fn(u64) -> bool) -> Vec<u64> {
     let mut hunter = Hunter::new(1, Vec::new());
     let seconds = |look| if is_slow(look) { 4.0 } else { 0.4 };
     let look = |at| {
-        hunter.tick(at, vec![MetricSample::new(MonitoredSignal::FirstToken, "edge", seconds(at))])
+        hunter.tick(at, vec![MetricSample::new(MonitoredMetric::FirstToken, "edge", seconds(at))])
     };
     (0..looks).flat_map(look).filter(|it| !it.is_closed).map(|it| it.since_ms).collect()
 }
@@ -134,11 +134,14 @@ fn errors_are_reported_once_they_outlast_a_deployment_and_its_open_breaker() {
             let failed = if (100..100 + failing).contains(&look) { 5.0 } else { 0.0 };
             let errors = MetricSample {
                 total: 5.0,
-                ..MetricSample::new(MonitoredSignal::Errors, "", failed)
+                ..MetricSample::new(MonitoredMetric::Errors, "", failed)
             };
             hunter.tick(look, vec![errors]);
         }
-        assert_eq!((hunter.findings().len(), hunter.last_incident_symptoms().len()), (told, 1));
+        assert_eq!(
+            (hunter.open_and_past_alerts().len(), hunter.last_incident_timeline().len()),
+            (told, 1)
+        );
     }
 }
 
@@ -162,13 +165,13 @@ fn flapping_alerts_once_and_a_silence_lasts_until_it_expires() {
     let mut hunter = Hunter::new(1, Vec::new());
     let told = |hunter: &mut Hunter, looks: std::ops::Range<u64>, period: u64| -> usize {
         let reading = |look| {
-            vec![MetricSample::new(MonitoredSignal::ActorDown, "edge", (look % period < 10).into())]
+            vec![MetricSample::new(MonitoredMetric::ActorDown, "edge", (look % period < 10).into())]
         };
         looks.map(|look| hunter.tick(look, reading(look)).len()).sum()
     };
     assert_eq!(told(&mut hunter, 0..200, 40), 1);
-    hunter.silence(1, Silenced { reason: "known".into(), until_ms: 1005 }).unwrap();
-    let mut hunter = Hunter::new(1, hunter.findings().to_vec());
+    hunter.silence(1, AlertSilence { reason: "known".into(), until_ms: 1005 }).unwrap();
+    let mut hunter = Hunter::new(1, hunter.open_and_past_alerts().to_vec());
     assert_eq!((told(&mut hunter, 200..1005, 200), told(&mut hunter, 1005..1010, 200)), (0, 1));
 }
 
@@ -177,7 +180,7 @@ fn a_member_that_renames_itself_keeps_its_series_and_its_finding() {
     let mut hunter = Hunter::new(1, Vec::new());
     let takes = |look| MetricSample {
         name: Some(format!("laptop-{look}")),
-        ..MetricSample::new(MonitoredSignal::TakesMore, "id", 20.0)
+        ..MetricSample::new(MonitoredMetric::TakesMore, "id", 20.0)
     };
     let news: Vec<_> = (0..100).flat_map(|look| hunter.tick(look, vec![takes(look)])).collect();
     assert_eq!((news.len(), hunter.series_count(), &*news[0].subject), (1, 1, "id"));
@@ -188,27 +191,27 @@ fn a_member_that_renames_itself_keeps_its_series_and_its_finding() {
 fn invalid_and_excess_readings_are_dropped_and_mask_nothing() {
     let mut hunter = Hunter::new(1, Vec::new());
     let nonsense = [f64::NAN, f64::INFINITY, -1.0]
-        .map(|it| MetricSample::new(MonitoredSignal::Clock, "a", it));
+        .map(|it| MetricSample::new(MonitoredMetric::Clock, "a", it));
     let many = (0..6000)
-        .map(|it| MetricSample::new(MonitoredSignal::FeedbackBurst, it.to_string(), 100.0));
+        .map(|it| MetricSample::new(MonitoredMetric::FeedbackBurst, it.to_string(), 100.0));
     let news = hunter.tick(
         0,
         many.chain(nonsense)
-            .chain([MetricSample::new(MonitoredSignal::DiskFull, "", 1.0)])
+            .chain([MetricSample::new(MonitoredMetric::DiskFull, "", 1.0)])
             .collect(),
     );
     assert_eq!((hunter.dropped_sample_count(), hunter.series_count(), news.len()), (1003, 5001, 9));
-    assert!(news[0].signal == MonitoredSignal::DiskFull && news.iter().all(|it| it.group == 1));
+    assert!(news[0].signal == MonitoredMetric::DiskFull && news.iter().all(|it| it.group == 1));
 }
 
 #[test]
 fn the_last_failure_is_reported_cause_first() {
     let mut hunter = Hunter::new(1, Vec::new());
     let one = |signal| MetricSample::new(signal, "edge", 1.0);
-    hunter.tick(0, vec![one(MonitoredSignal::Mailbox)]);
-    hunter.tick(100, vec![one(MonitoredSignal::Errors), one(MonitoredSignal::Restarts)]);
-    hunter.tick(104, vec![one(MonitoredSignal::Errors), one(MonitoredSignal::Shed)]);
-    let chain: Vec<_> = hunter.last_incident_symptoms().into_iter().map(|it| it.summary).collect();
+    hunter.tick(0, vec![one(MonitoredMetric::Mailbox)]);
+    hunter.tick(100, vec![one(MonitoredMetric::Errors), one(MonitoredMetric::Restarts)]);
+    hunter.tick(104, vec![one(MonitoredMetric::Errors), one(MonitoredMetric::Shed)]);
+    let chain: Vec<_> = hunter.last_incident_timeline().into_iter().map(|it| it.summary).collect();
     assert_eq!(
         chain,
         [

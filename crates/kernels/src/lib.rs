@@ -40,7 +40,7 @@ pub fn swiglu(gate: &[f32], up: &[f32]) -> Vec<f32> {
 /// Scaled dot-product attention for one head and one query.
 ///
 /// Shapes: `query` and `out` are `[head_dim]`; `keys` and `values` are `[tokens, head_dim]`, row-major.
-pub fn attend(query: &[f32], keys: &[f32], values: &[f32], out: &mut [f32]) {
+pub fn single_query_attention(query: &[f32], keys: &[f32], values: &[f32], out: &mut [f32]) {
     let width = query.len().max(1);
     Arch::new().dispatch(|| {
         let scale = 1.0 / (width as f32).sqrt();

@@ -58,7 +58,7 @@ impl QuantizedVector {
 
 /// Whether this CPU supports [`accumulate_matvec`], which requires x86-64-v3 (AVX2 and FMA).
 #[must_use]
-pub fn is_cpu_supported() -> bool {
+pub fn cpu_supports_matvec_kernels() -> bool {
     #[cfg(target_arch = "x86_64")]
     return pulp::x86::V3::is_available();
     #[cfg(not(target_arch = "x86_64"))]
@@ -67,7 +67,7 @@ pub fn is_cpu_supported() -> bool {
 
 /// Adds the dot product of each matrix row with `x` to the matching element of `out`.
 ///
-/// `rows` holds exactly the rows' bytes, in GGUF layout. Without CPU [support](is_cpu_supported), `out` is unchanged.
+/// `rows` holds exactly the rows' bytes, in GGUF layout. Without CPU [support](cpu_supports_matvec_kernels), `out` is unchanged.
 pub fn accumulate_matvec(format: QuantFormat, rows: &[u8], x: &QuantizedVector, out: &mut [f32]) {
     #[cfg(target_arch = "x86_64")]
     if let Some(simd) = pulp::x86::V3::try_new() {

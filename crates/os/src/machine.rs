@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 
 use bizra_domain::hardware;
 use bizra_domain::hardware::{
-    CgroupPaths, Gpu, MachineResources, MemoryStats, cgroup_ancestors, memory_under_limit,
-    parse_cpu_max, parse_cpu_quota, parse_meminfo, parse_memory_limit, parse_memory_stat,
+    CgroupPaths, Gpu, MachineResources, MemoryStats, cgroup_ancestors,
+    memory_stats_for_cgroup_limit, parse_cpu_max, parse_cpu_quota, parse_meminfo,
+    parse_memory_limit, parse_memory_stat,
 };
 use rustix::process::{Resource, getrlimit};
 
@@ -44,7 +45,7 @@ pub fn hostname() -> String {
 }
 
 /// Bytes available to unprivileged users on the file system of `path`, or of its nearest existing ancestor.
-pub fn free_bytes(path: &Path) -> Option<u64> {
+pub fn available_disk_bytes(path: &Path) -> Option<u64> {
     let there = path.ancestors().find(|path| path.exists())?;
     let stat = rustix::fs::statvfs(there).ok()?;
     stat.f_bavail.checked_mul(stat.f_frsize)
@@ -99,7 +100,11 @@ fn cgroup_memory(
 ) -> MemoryStats {
     let given_back = read_text(&dir.join("memory.stat"))
         .and_then(|text| parse_memory_stat(&text, reclaimable_stat_key));
-    memory_under_limit(limit_bytes, used_bytes.unwrap_or_default(), given_back.unwrap_or_default())
+    memory_stats_for_cgroup_limit(
+        limit_bytes,
+        used_bytes.unwrap_or_default(),
+        given_back.unwrap_or_default(),
+    )
 }
 
 /// Returns the tightest CPU quota among this process's cgroups.
@@ -275,7 +280,7 @@ mod tests {
         let machine = detect_resources();
         assert!(machine.cores.is_some_and(|cores| cores > 0));
         assert!(open_files_limit(None).is_some_and(|files| files > 0));
-        assert!(free_bytes(Path::new("/absent/and/deeper")).is_some());
+        assert!(available_disk_bytes(Path::new("/absent/and/deeper")).is_some());
         assert_eq!(open_files_limit(Some(u32::MAX)), None);
     }
 }

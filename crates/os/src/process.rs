@@ -24,11 +24,11 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Reads this process's statistics. Without `/proc`, only `max_fds` is available.
 pub fn stats() -> ProcessStats {
     let read = |path| fs::read_to_string(path).ok();
-    let stat = read("/proc/self/stat").as_deref().and_then(ProcStat::parse);
+    let stat = read("/proc/self/stat").as_deref().and_then(ProcSelfStatTicks::parse);
     ProcessStats {
         cpu_seconds: stat.map(|stat| ticks_to_seconds(stat.cpu_ticks)),
-        resident_bytes: read("/proc/self/status").as_deref().and_then(resident_bytes),
-        open_fds: open_fds(),
+        resident_bytes: read("/proc/self/status").as_deref().and_then(parse_resident_bytes),
+        open_fds: open_fd_count(),
         max_fds: rustix::process::getrlimit(rustix::process::Resource::Nofile).current,
         start_time_seconds: stat.zip(boot_time_seconds()).map(|(stat, boot)| {
             #[expect(clippy::cast_precision_loss, reason = "seconds are far below 2^53")]
@@ -40,13 +40,13 @@ pub fn stats() -> ProcessStats {
 
 /// CPU time and start time of this process, from `/proc/self/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ProcStat {
+struct ProcSelfStatTicks {
     cpu_ticks: u64,
     /// Start time in ticks since boot.
     start_ticks: u64,
 }
 
-impl ProcStat {
+impl ProcSelfStatTicks {
     fn parse(text: &str) -> Option<Self> {
         // Skip the command name, which is in parentheses and may contain any character.
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
@@ -61,12 +61,12 @@ fn ticks_to_seconds(ticks: u64) -> f64 {
     ticks as f64 / TICKS_PER_SECOND
 }
 
-fn resident_bytes(status: &str) -> Option<u64> {
+fn parse_resident_bytes(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-fn open_fds() -> Option<u64> {
+fn open_fd_count() -> Option<u64> {
     let open = fs::read_dir("/proc/self/fd").ok()?.count();
     // Exclude the descriptor used to read the directory.
     u64::try_from(open.saturating_sub(1)).ok()
@@ -80,7 +80,7 @@ fn boot_time_seconds() -> Option<u64> {
 
 /// Returns the resident set size of process `pid` in bytes; `None` if it has exited.
 pub fn resident_bytes_of(pid: u32) -> Option<u64> {
-    resident_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
+    parse_resident_bytes(&fs::read_to_string(format!("/proc/{pid}/status")).ok()?)
 }
 
 #[cfg(test)]
@@ -92,21 +92,21 @@ mod tests {
         let rest =
             "S 1 2 3 4 5 6 7 8 9 10 120 30 0 0 20 0 4 0 5000 1000000 250 18446744073709551615";
         for name in ["bizra-api", "a b", ") S 1 2 (", "(("] {
-            let stat = ProcStat::parse(&format!("42 ({name}) {rest}\n"));
-            let expected = ProcStat { cpu_ticks: 150, start_ticks: 5000 };
+            let stat = ProcSelfStatTicks::parse(&format!("42 ({name}) {rest}\n"));
+            let expected = ProcSelfStatTicks { cpu_ticks: 150, start_ticks: 5000 };
             assert_eq!(stat, Some(expected), "{name}");
         }
         for text in ["", "42", "42 (x", "42 (x) S 1 2", "42 (x) S a b c d e f g h i j k l m n o p"]
         {
-            assert_eq!(ProcStat::parse(text), None, "{text}");
+            assert_eq!(ProcSelfStatTicks::parse(text), None, "{text}");
         }
     }
 
     #[test]
     fn memory_is_told_in_kibibytes() {
-        assert_eq!(resident_bytes("VmPeak:\t  9 kB\nVmRSS:\t    2048 kB\n"), Some(2 << 20));
+        assert_eq!(parse_resident_bytes("VmPeak:\t  9 kB\nVmRSS:\t    2048 kB\n"), Some(2 << 20));
         for text in ["", "VmRSS:", "VmRSS: 1", "VmRSS: x kB", "VmRSS: -1 kB"] {
-            assert_eq!(resident_bytes(text), None, "{text}");
+            assert_eq!(parse_resident_bytes(text), None, "{text}");
         }
     }
 

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 use super::paths::ConnectionTable;
 use super::pending::HandshakeLimiter;
-use super::{P2pError, is_circuit, is_quic, map_dial_error, quic_address};
+use super::{P2pError, is_circuit, is_quic, map_dial_error, to_quic_multiaddr};
 
 /// Retry interval for binding the UDP port. The previous network instance holds it for a few round trips.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -94,7 +94,8 @@ impl SwarmDriver {
         listening: watch::Sender<Vec<Multiaddr>>,
         paths: ConnectionTable,
     ) -> Self {
-        let quic = tcp.iter().filter_map(quic_address).map(|address| (address, None)).collect();
+        let quic =
+            tcp.iter().filter_map(to_quic_multiaddr).map(|address| (address, None)).collect();
         let mut driver =
             Self { swarm, listening, paths, quic, reserved: HashMap::new(), dials: HashMap::new() };
         driver.listen_for_quic();
@@ -165,7 +166,7 @@ impl SwarmDriver {
         {
             return dial.waiting.push(connected);
         }
-        let both = addresses.iter().filter_map(quic_address).chain(addresses.iter().cloned());
+        let both = addresses.iter().filter_map(to_quic_multiaddr).chain(addresses.iter().cloned());
         let options = DialOpts::peer_id(peer)
             .addresses(both.collect())
             .condition(PeerCondition::Always)
@@ -196,7 +197,7 @@ impl SwarmDriver {
             }
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
                 self.paths.record_opened(connection_id, peer_id, endpoint);
-                self.select_connection(peer_id);
+                self.pin_streams_to_preferred_connection(peer_id);
                 self.dials
                     .extract_if(|_, it| it.peer == peer_id)
                     .for_each(|(_, dial)| dial.finish(&Ok(())));
@@ -207,7 +208,7 @@ impl SwarmDriver {
                     // Reconnecting restarts hole punching.
                     let _ = self.swarm.disconnect_peer_id(peer_id);
                 } else {
-                    self.select_connection(peer_id);
+                    self.pin_streams_to_preferred_connection(peer_id);
                 }
             }
             SwarmEvent::OutgoingConnectionError { connection_id, error, .. } => {
@@ -228,7 +229,7 @@ impl SwarmDriver {
     ///
     /// libp2p-stream picks a random connection for each stream, so it is sent fake close events for the others. Really
     /// closing them would abort in-flight responses.
-    fn select_connection(&mut self, peer_id: PeerId) {
+    fn pin_streams_to_preferred_connection(&mut self, peer_id: PeerId) {
         let preferred = self.paths.preferred_connection(peer_id).map(|(id, _)| id);
         for (connection_id, ref endpoint) in self.paths.connections_to(peer_id) {
             let event = if Some(connection_id) == preferred {

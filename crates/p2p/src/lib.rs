@@ -257,7 +257,7 @@ impl P2pNetwork {
 
     /// Returns the peer ids and advertised addresses discovered by mDNS.
     pub fn discovered_peers(&self) -> Vec<(String, Vec<String>)> {
-        let text = |all: Vec<Multiaddr>| all.iter().map(format_address).collect();
+        let text = |all: Vec<Multiaddr>| all.iter().map(format_as_ip_and_port).collect();
         self.neighbours.all().into_iter().map(|(peer, all)| (peer.to_string(), text(all))).collect()
     }
 
@@ -278,7 +278,7 @@ impl P2pNetwork {
 
     /// Returns the listen addresses to advertise, waiting briefly for them. Loopback and link-local addresses are
     /// returned only if there are no others.
-    pub async fn addresses(&self) -> Vec<String> {
+    pub async fn advertised_addresses(&self) -> Vec<String> {
         let mut listening = self.listening.clone();
         let is_known = |all: &Vec<Multiaddr>| {
             if self.is_local { !all.is_empty() } else { !all.iter().all(is_unroutable) }
@@ -302,7 +302,10 @@ impl P2pNetwork {
     ///
     /// # Errors
     /// [`P2pError::Stopped`] if the protocol is already registered.
-    pub fn accept(&self, protocol: &'static str) -> Result<IncomingFrameStreams, P2pError> {
+    pub fn accept_protocol_streams(
+        &self,
+        protocol: &'static str,
+    ) -> Result<IncomingFrameStreams, P2pError> {
         let streams = self.control.clone().accept(StreamProtocol::new(protocol));
         Ok(IncomingFrameStreams(streams.map_err(|_| P2pError::Stopped)?, Arc::clone(&self.blocked)))
     }
@@ -375,7 +378,7 @@ impl P2pNetwork {
     }
 
     /// Sets the federation members, for which this node acts as a relay. Blocked peers are skipped.
-    pub fn set_members<'a>(&self, peer_ids: impl Iterator<Item = &'a str>) {
+    pub fn set_relay_allowlist<'a>(&self, peer_ids: impl Iterator<Item = &'a str>) {
         let blocked = self.blocked.load();
         self.relay_allowlist.set(
             peer_ids.filter_map(|it| it.parse().ok()).filter(|it| !blocked.contains(it)).collect(),
@@ -383,7 +386,7 @@ impl P2pNetwork {
     }
 
     /// Refuses new streams from and to these peers, and allows those of all others.
-    pub fn set_blocked<'a>(&self, peer_ids: impl Iterator<Item = &'a String>) {
+    pub fn set_blocked_peers<'a>(&self, peer_ids: impl Iterator<Item = &'a String>) {
         self.blocked.store(Arc::new(peer_ids.filter_map(|it| it.parse().ok()).collect()));
     }
 
@@ -409,14 +412,14 @@ impl P2pNetwork {
 
     /// Returns a directly connected peer's remote multiaddress. Behind a NAT, the peer itself does not know this
     /// address.
-    pub fn observed_address(&self, peer_id: &str) -> Option<String> {
+    pub fn peer_remote_address(&self, peer_id: &str) -> Option<String> {
         Some(self.paths.direct_address(peer_id.parse().ok()?)?.to_string())
     }
 
-    /// Adds this node's public address, as a peer observed it ([`Self::observed_address`]), for NAT hole punching.
-    pub fn add_observed_address(&self, address: &str) {
+    /// Adds this node's public address, as a peer observed it ([`Self::peer_remote_address`]), for NAT hole punching.
+    pub fn add_own_observed_address(&self, address: &str) {
         // Trust only IP address and port. If observed over TCP, the UDP port is a guess; most NATs preserve it.
-        if let Some(address) = address.parse().ok().as_ref().and_then(quic_address) {
+        if let Some(address) = address.parse().ok().as_ref().and_then(to_quic_multiaddr) {
             // If the queue is full, the next response carries the address again.
             let _ = self.commands.try_send(SwarmCommand::Observed(address));
         }
@@ -442,7 +445,7 @@ pub fn circuit_address(peer_id: &str, address: &str) -> String {
 }
 
 /// Formats a socket address as a TCP multiaddress, the form that nodes advertise.
-pub fn format_multiaddr(address: &SocketAddr) -> String {
+pub fn format_as_tcp_multiaddr(address: &SocketAddr) -> String {
     tcp_address(address.ip(), address.port()).to_string()
 }
 
@@ -451,7 +454,7 @@ fn tcp_address(host: IpAddr, port: u16) -> Multiaddr {
 }
 
 /// Converts a direct address to the QUIC address with the same IP address and port.
-fn quic_address(address: &Multiaddr) -> Option<Multiaddr> {
+fn to_quic_multiaddr(address: &Multiaddr) -> Option<Multiaddr> {
     let mut parts = address.iter();
     let (ip @ (Protocol::Ip4(_) | Protocol::Ip6(_)), Protocol::Tcp(port) | Protocol::Udp(port)) =
         (parts.next()?, parts.next()?)
@@ -510,7 +513,7 @@ fn map_dial_error(error: &DialError) -> P2pError {
         DialError::WrongPeerId { address, .. } => {
             let reason = format!(
                 "{}: a different node is listening at this address",
-                format_address(address)
+                format_as_ip_and_port(address)
             );
             return unreachable(PeerUnavailableReason::OtherNode, reason);
         }
@@ -529,7 +532,7 @@ fn map_dial_error(error: &DialError) -> P2pError {
         while let Some(deeper) = cause.source() {
             cause = deeper;
         }
-        format!("{}: {cause}", format_address(address))
+        format!("{}: {cause}", format_as_ip_and_port(address))
     };
     // QUIC failures are always timeouts; only TCP reports a cause.
     let reasons: Vec<String> = failures.iter().filter(|(it, _)| !is_quic(it)).map(cause).collect();
@@ -557,7 +560,7 @@ fn classify_connection_error(error: &(dyn Error + 'static)) -> PeerUnavailableRe
 }
 
 /// Formats an address as `ip:port` where possible.
-fn format_address(address: &Multiaddr) -> String {
+fn format_as_ip_and_port(address: &Multiaddr) -> String {
     let mut parts = address.iter();
     let ip = match parts.next() {
         Some(Protocol::Ip4(ip)) => IpAddr::V4(ip),
@@ -659,7 +662,7 @@ mod tests {
 
     #[test]
     fn only_ip_and_port_of_an_observed_address_are_used() {
-        let kept = |text: &str| quic_address(&text.parse().unwrap()).map(|it| it.to_string());
+        let kept = |text: &str| to_quic_multiaddr(&text.parse().unwrap()).map(|it| it.to_string());
         assert_eq!(
             kept("/ip4/192.0.2.1/tcp/7/dns/example.org").unwrap(),
             "/ip4/192.0.2.1/udp/7/quic-v1"
@@ -672,7 +675,7 @@ mod tests {
         let [asking, asked] = [1, 2].map(|last| {
             P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
         });
-        let mut questions = asked.accept("/test").unwrap();
+        let mut questions = asked.accept_protocol_streams("/test").unwrap();
         let answering = tokio::spawn(async move {
             let (_, mut frames) = questions.next().await.unwrap();
             let question: u32 = frames.receive_request().await.unwrap();
@@ -682,7 +685,9 @@ mod tests {
         let (peer_id, old) = (asked.peer_id(), ["/ip4/127.0.1.3/tcp/1".to_owned()]);
         let lost = asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap_err();
         assert_eq!(lost.failure_kind(), PeerUnavailableReason::NothingListens, "{lost}");
-        asking.neighbours.add(asked.peer_id, asked.addresses().await[0].parse().unwrap());
+        asking
+            .neighbours
+            .add(asked.peer_id, asked.advertised_addresses().await[0].parse().unwrap());
         assert_eq!(asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap().0, 2);
         assert_eq!(
             asking.discovered_peers(),
@@ -693,7 +698,7 @@ mod tests {
 
     /// Responds to each request with its number plus one.
     fn count(network: &P2pNetwork) -> AbortOnDropHandle<()> {
-        let mut questions = network.accept("/test").unwrap();
+        let mut questions = network.accept_protocol_streams("/test").unwrap();
         AbortOnDropHandle::new(tokio::spawn(async move {
             while let Some((_, mut frames)) = questions.next().await {
                 let Ok(question) = frames.receive_request::<u32>().await else { continue };
@@ -710,8 +715,8 @@ mod tests {
         });
         let (_answering, _counting) = (count(&third), count(&two));
         let (one_id, two_id, third_id) = (one.peer_id(), two.peer_id(), third.peer_id());
-        third.set_members([one_id.as_str(), two_id.as_str()].into_iter());
-        let there = third.addresses().await;
+        third.set_relay_allowlist([one_id.as_str(), two_id.as_str()].into_iter());
+        let there = third.advertised_addresses().await;
         assert_eq!(two.request::<u32>(&third_id, &there, "/test", &1).await.unwrap().0, 2);
         two.reserve_relay(&third_id, &there[0]);
         let through = [circuit_address(&third_id, &there[0])];
@@ -730,7 +735,7 @@ mod tests {
         assert!(stranger.request::<u32>(&two_id, &through, "/test", &1).await.is_err());
 
         for node in [&one, &two] {
-            node.add_observed_address(&node.addresses().await[0]);
+            node.add_own_observed_address(&node.advertised_addresses().await[0]);
         }
         one.disconnect(&two_id);
         until(async || {
@@ -738,9 +743,9 @@ mod tests {
         })
         .await;
         let ask = async || one.request::<u32>(&two_id, &through, "/test", &1).await.is_ok();
-        until(async || ask().await && one.observed_address(&two_id).is_some()).await;
+        until(async || ask().await && one.peer_remote_address(&two_id).is_some()).await;
         // A relayed stream would close when the relay stops.
-        let mut incoming = two.accept("/held").unwrap();
+        let mut incoming = two.accept_protocol_streams("/held").unwrap();
         let mut held = Vec::new();
         for _ in 0..16 {
             let (opened, taken) =
@@ -763,7 +768,7 @@ mod tests {
         let start = |key| P2pNetwork::start(&[key; 32], IpAddr::from([127, 0, 1, 10]), 0).unwrap();
         let client = start(10);
         let (_serving, id, addresses) =
-            (count(&client), client.peer_id(), client.addresses().await);
+            (count(&client), client.peer_id(), client.advertised_addresses().await);
         let connect = async move || {
             let server = start(11);
             server.request::<u32>(&id, &addresses, "/test", &1).await.unwrap();
@@ -805,15 +810,16 @@ mod tests {
         let taken = (0..100).find_map(take).unwrap();
         let [asked, asking] = [(9, taken.local_addr().unwrap().port()), (8, 0)]
             .map(|(key, port)| P2pNetwork::start(&[key; 32], host, port).unwrap());
-        let (_counting, peer_id, tcp) = (count(&asked), asked.peer_id(), asked.addresses().await);
+        let (_counting, peer_id, tcp) =
+            (count(&asked), asked.peer_id(), asked.advertised_addresses().await);
         asking.request::<u32>(&peer_id, &tcp, "/test", &1).await.unwrap();
-        assert_eq!(asking.observed_address(&peer_id).as_ref(), tcp.first());
+        assert_eq!(asking.peer_remote_address(&peer_id).as_ref(), tcp.first());
         drop(taken);
         until(async || {
             asking.disconnect(&peer_id);
             let is_answered = asking.request::<u32>(&peer_id, &tcp, "/test", &1).await.is_ok();
             is_answered
-                && asking.observed_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
+                && asking.peer_remote_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
         })
         .await;
     }

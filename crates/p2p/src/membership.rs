@@ -12,7 +12,7 @@ use crate::P2pNetwork;
 
 /// Watch channel for the membership view. Written only by gossip, and outlives every actor. `None` until the node has
 /// opened a network once.
-pub type Membership = watch::Sender<Option<MembershipSnapshot>>;
+pub type MembershipWatchSender = watch::Sender<Option<MembershipSnapshot>>;
 
 /// Snapshot of this node's federation membership: its key, the member list and the network handle.
 #[derive(Clone, Debug)]
@@ -32,8 +32,8 @@ pub struct MembershipSnapshot {
 
 impl MembershipSnapshot {
     /// Returns the members as validators, with their keys.
-    pub fn members(&self) -> impl Iterator<Item = Validator> {
-        self.roster.members().filter_map(|member| member.card.validator())
+    pub fn member_validators(&self) -> impl Iterator<Item = Validator> {
+        self.roster.members().filter_map(|member| member.card.to_validator())
     }
 }
 

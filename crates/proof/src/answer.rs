@@ -62,7 +62,7 @@ pub struct AnswerPayload {
     pub degraded: bool,
     /// Backends that were tried, in order; omitted if the node's own engine answered at once.
     #[serde(skip_serializing_if = "is_default")]
-    pub attempts: Vec<AttemptSummary>,
+    pub attempts: Vec<BackendAttemptSummary>,
     /// Generated text; omitted for a refusal.
     #[serde(skip_serializing_if = "is_default")]
     pub text: Option<String>,
@@ -102,7 +102,7 @@ pub struct AnswerPayload {
     pub egress: Vec<EgressRecord>,
     /// Position of the answer in a conversation that the client named.
     #[serde(skip_serializing_if = "is_default")]
-    pub conversation: Option<ConversationLink>,
+    pub conversation: Option<ConversationChainLink>,
     /// Fields of other versions, such as the unsalted `system_hash` and `history_hash` of earlier ones.
     #[serde(flatten)]
     #[schema(ignore)]
@@ -197,7 +197,7 @@ pub struct SignedToolCall {
 /// One attempt to serve the request on a backend.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Attempt, examples(json!({ "tier": "Edge", "backend": "edge", "outcome": "ok", "ms": 41.5 })))]
-pub struct AttemptSummary {
+pub struct BackendAttemptSummary {
     /// Tier of the backend.
     #[schema(pattern = "^(Edge|Local|Pool)$")]
     pub tier: String,
@@ -253,7 +253,8 @@ pub struct EgressRecord {
 /// Position of an answer in its conversation. Each turn signs the one before it, so a missing turn leaves a gap.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-pub struct ConversationLink {
+#[schema(as = ConversationLink)]
+pub struct ConversationChainLink {
     /// Hash of the account and of the session id that the client sent: 32 hex digits.
     pub id: String,
     /// Number of this turn, from 1.
@@ -263,9 +264,9 @@ pub struct ConversationLink {
     pub previous: Option<String>,
 }
 
-impl ConversationLink {
+impl ConversationChainLink {
     /// Returns the link of the turn that follows `latest`, a turn number with its envelope, in the conversation `id`.
-    pub fn after(id: &str, latest: Option<&(u64, EnvelopeSummary)>) -> Self {
+    pub fn for_next_turn(id: &str, latest: Option<&(u64, EnvelopeSummary)>) -> Self {
         Self {
             id: id.to_owned(),
             turn: latest.map_or(1, |(turn, _)| turn + 1),

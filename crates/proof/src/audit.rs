@@ -43,7 +43,7 @@ pub fn parse_archive_name(name: &str) -> Option<u64> {
 
 /// Metadata of a privileged API call, as recorded in the audit log. Never includes the request body or token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AuditedCall {
+pub struct AuditedApiCall {
     /// Request id, under which the node logs the outcome.
     pub request_id: String,
     /// The HTTP method.
@@ -60,7 +60,7 @@ pub struct AuditedCall {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuditEvent {
     /// A call was authorized and is about to take effect. Its outcome is not recorded here.
-    Call(AuditedCall),
+    Call(AuditedApiCall),
     /// An incomplete record, left by a crash or a full disk, was removed from the end of the log. Its write had never
     /// been acknowledged.
     Truncated {
@@ -172,7 +172,7 @@ impl AuditChainHead {
 
     /// Creates the next audit record for `event`, advances the chain to it, and returns it as a newline-terminated
     /// line.
-    pub fn append(&mut self, event: &AuditEvent, at_ms: i64) -> Vec<u8> {
+    pub fn advance_and_encode_record(&mut self, event: &AuditEvent, at_ms: i64) -> Vec<u8> {
         let seq = self.seq + 1;
         let mut record = event.to_json();
         record["seq"] = json!(seq);
@@ -240,7 +240,7 @@ impl AuditRecord {
     fn from_object(object: &Map<String, Value>, hash: Digest) -> Option<Self> {
         let text = |key: &str| object.get(key).and_then(Value::as_str).map(str::to_owned);
         let event = match text("event")?.as_str() {
-            "call" => AuditEvent::Call(AuditedCall {
+            "call" => AuditEvent::Call(AuditedApiCall {
                 request_id: text("request_id")?,
                 method: text("method")?,
                 route: text("route")?,
@@ -342,7 +342,7 @@ fn record_hash(unhashed: &[u8]) -> [u8; 32] {
 impl fmt::Display for AuditEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Call(AuditedCall { request_id, method, route, peer, address }) => {
+            Self::Call(AuditedApiCall { request_id, method, route, peer, address }) => {
                 write!(f, "{method} {route} from {address} ({peer}), request {request_id}")
             }
             Self::Truncated { bytes } => {

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::answer::{AnswerPayload, ConversationLink};
+use crate::answer::{AnswerPayload, ConversationChainLink};
 use crate::envelope::VerifiedEnvelope;
 use crate::identity::PublicKey;
 use crate::question::{Question, Salt};
@@ -61,14 +61,15 @@ impl Bundle {
 ///
 /// # Errors
 /// A description of the first gap.
-pub fn verify_conversation(turns: &[(VerifiedEnvelope, Bundle)]) -> Result<(), String> {
-    let mut expected: Option<ConversationLink> = None;
+pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, Bundle)]) -> Result<(), String> {
+    let mut expected: Option<ConversationChainLink> = None;
     let keys = turns.first().map(|(_, bundle)| bundle.signing_keys()).unwrap_or_default();
     for (number, (envelope, _)) in (1..).zip(turns) {
         let payload = envelope.payload.as_ref().and_then(|it| AnswerPayload::from_value(it).ok());
         let link = payload.and_then(|it| it.conversation);
         let link = link.ok_or_else(|| format!("{} is no turn of a conversation", envelope.id))?;
-        let expected_here = expected.unwrap_or_else(|| ConversationLink::after(&link.id, None));
+        let expected_here =
+            expected.unwrap_or_else(|| ConversationChainLink::for_next_turn(&link.id, None));
         if link.id != expected_here.id || !keys.contains(&envelope.public_key) {
             return Err(format!("{} belongs to another conversation or signing key", envelope.id));
         }
@@ -79,7 +80,7 @@ pub fn verify_conversation(turns: &[(VerifiedEnvelope, Bundle)]) -> Result<(), S
             return Err(format!("turn {number} does not follow the turn before it in this file"));
         }
         let previous = Some(envelope.content_hash.to_hex());
-        expected = Some(ConversationLink { turn: number + 1, previous, ..link });
+        expected = Some(ConversationChainLink { turn: number + 1, previous, ..link });
     }
     expected.map(drop).ok_or_else(|| "the conversation has no turns".to_owned())
 }

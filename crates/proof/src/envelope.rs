@@ -21,12 +21,12 @@ mod response;
 pub mod verify;
 
 pub use log::{
-    CLOCK_MIN_MS, EnvelopeLogPageQuery, EnvelopeRetentionClock, EnvelopeSummary,
-    ImplausibleSystemClock, LogRetention, LoggedEnvelope,
+    CLOCK_MIN_MS, EnvelopeLogPageQuery, EnvelopeRetentionClock, EnvelopeRetentionPolicy,
+    EnvelopeSummary, ImplausibleSystemClock, LoggedEnvelope,
 };
 pub use verify::{
     VerificationStepResult, VerifiedEnvelope, VerifyOptions, VerifyReport, verify,
-    verify_and_parse, verify_document, verify_many,
+    verify_and_extract_bundle, verify_and_parse, verify_many,
 };
 
 /// Envelope format version that this crate writes and accepts.
@@ -110,7 +110,7 @@ impl fmt::Debug for EnvelopeId {
 
 /// Reference to an earlier envelope from which this one derives, by id and payload hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ParentRef {
+pub struct ParentEnvelopeRef {
     /// Id of the parent.
     pub id: EnvelopeId,
     /// Digest of the parent's payload.
@@ -130,7 +130,7 @@ pub struct EnvelopeDraft {
     /// Id of the only node that may accept the envelope; `None` for any.
     pub audience: Option<NodeId>,
     /// Earlier envelopes from which this one derives, at most 64.
-    pub provenance: Vec<ParentRef>,
+    pub provenance: Vec<ParentEnvelopeRef>,
     /// Hash of the constitution (gate policy file) in force.
     pub constitution: Digest,
     /// Results of the gates (content checks) that were run on the payload, as a JSON object.
@@ -160,8 +160,8 @@ impl EnvelopeDraft {
         let timestamp = format_timestamp(self.timestamp_ms).ok_or_else(|| {
             invalid_draft_error(format!("timestamp {} ms is out of range", self.timestamp_ms))
         })?;
-        let payload =
-            to_canonical_bytes(&self.payload).map_err(|error| invalid_json("payload", error))?;
+        let payload = to_canonical_bytes(&self.payload)
+            .map_err(|error| invalid_json_error("payload", error))?;
         check_size("payload", &payload, PAYLOAD_BYTES_MAX)?;
         if self.gates.as_ref().is_some_and(|gates| !gates.as_str().starts_with('{')) {
             return Err(invalid_draft_error(
@@ -193,7 +193,7 @@ struct SignedHeader {
     ttl_s: u32,
     audience: Option<NodeId>,
     content_hash: Digest,
-    provenance: Vec<ParentRef>,
+    provenance: Vec<ParentEnvelopeRef>,
     constitution: Digest,
     gates: Option<JsonText>,
 }
@@ -219,7 +219,7 @@ impl SignedHeader {
         match &self.gates {
             None => out.extend_from_slice(b"null"),
             Some(gates) => {
-                gates.write_canonical(1, &mut out).map_err(|it| invalid_json("gates", it))?
+                gates.write_canonical(1, &mut out).map_err(|it| invalid_json_error("gates", it))?
             }
         }
         check_size("gates", &out[before..], GATES_BYTES_MAX)?;
@@ -301,7 +301,7 @@ impl UnsignedEnvelope {
     ///
     /// # Errors
     /// [`SealError::Invalid`], as for [`EnvelopeDraft::into_unsigned_envelope`].
-    pub fn with_key(mut self, key: &PublicKey) -> Result<Self, SealError> {
+    pub fn with_signer_key(mut self, key: &PublicKey) -> Result<Self, SealError> {
         self.signing_bytes = self.header.to_canonical_json(key)?;
         self.key = *key;
         Ok(self)
@@ -322,7 +322,7 @@ impl UnsignedEnvelope {
             ));
         }
         let Self { key, header, payload, .. } = self;
-        let parent = |parent: &ParentRef| {
+        let parent = |parent: &ParentEnvelopeRef| {
             let content_hash = bytes::to_hex(&parent.content_hash);
             json!({ "id": parent.id.to_string(), "content_hash": content_hash })
         };
@@ -377,7 +377,7 @@ impl SealedEnvelope {
     /// # Errors
     /// A description of the problem if the JSON or a head field is malformed.
     pub fn from_trusted_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let json = crate::json::parse_nested(bytes, verify::DOCUMENT_DEPTH_MAX)
+        let json = crate::json::parse_with_max_depth(bytes, verify::DOCUMENT_DEPTH_MAX)
             .map_err(|error| error.to_string())?;
         Ok(Self { head: EnvelopeSummary::from_envelope(&json)?, json: json.into() })
     }
@@ -415,7 +415,7 @@ fn invalid_draft_error(text: String) -> SealError {
     SealError::Invalid(text)
 }
 
-fn invalid_json(name: &str, error: JsonError) -> SealError {
+fn invalid_json_error(name: &str, error: JsonError) -> SealError {
     SealError::Invalid(format!("{name}: {error}"))
 }
 

@@ -75,12 +75,12 @@ impl PublicKey {
         if let Some(key) = key_cache::get(bytes) {
             return Ok(key);
         }
-        let key = Self::validate(bytes)?;
+        let key = Self::decode_and_validate_point(bytes)?;
         key_cache::insert(key);
         Ok(key)
     }
 
-    fn validate(bytes: &[u8; 32]) -> Result<Self, VerifyError> {
+    fn decode_and_validate_point(bytes: &[u8; 32]) -> Result<Self, VerifyError> {
         let key = VerifyingKey::from_bytes(bytes).map_err(|_| VerifyError::WeakKey)?;
         let point = key.to_edwards();
         let is_canonical = point.compress().as_bytes() == bytes;
@@ -124,7 +124,7 @@ impl PublicKey {
         signature: &Signature,
     ) -> Result<(), VerifyError> {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
-        let is_valid = key_use.with_signed_bytes(message, |bytes| {
+        let is_valid = key_use.with_signing_input(message, |bytes| {
             let is_valid = self.is_strictly_valid(bytes, &signature);
             debug_assert_eq!(is_valid, self.0.verify_strict(bytes, &signature).is_ok());
             is_valid
@@ -140,7 +140,11 @@ impl PublicKey {
     ///
     /// # Errors
     /// [`VerifyError::Mismatch`] if it did not.
-    pub fn verify_message(&self, message: &[u8], signature: &Signature) -> Result<(), VerifyError> {
+    pub fn verify_prehashed_or_raw_message(
+        &self,
+        message: &[u8],
+        signature: &Signature,
+    ) -> Result<(), VerifyError> {
         self.verify(SignaturePurpose::Message, message, signature)
             .or_else(|_| self.verify(SignaturePurpose::RawMessage, message, signature))
     }
@@ -214,7 +218,7 @@ impl NodeKey {
 
     /// Signs `message` for `key_use`. Signing is deterministic.
     pub fn sign(&self, key_use: SignaturePurpose, message: &[u8]) -> SignatureWithSigner {
-        let signature = key_use.with_signed_bytes(message, |bytes| self.signing.sign(bytes));
+        let signature = key_use.with_signing_input(message, |bytes| self.signing.sign(bytes));
         SignatureWithSigner {
             signature: Signature(signature.to_bytes()),
             public_key: self.public,
@@ -324,11 +328,11 @@ pub enum SignaturePurpose {
 impl SignaturePurpose {
     /// The SHA-256 of the bytes that Ed25519 signs for `message`.
     pub(crate) fn sha256_of_signing_input(self, message: &[u8]) -> [u8; 32] {
-        self.with_signed_bytes(message, |bytes| Sha256::digest(bytes).into())
+        self.with_signing_input(message, |bytes| Sha256::digest(bytes).into())
     }
 
     /// Calls `callback` with the domain-separated bytes that Ed25519 signs for `message`.
-    fn with_signed_bytes<T>(self, message: &[u8], callback: impl FnOnce(&[u8]) -> T) -> T {
+    fn with_signing_input<T>(self, message: &[u8], callback: impl FnOnce(&[u8]) -> T) -> T {
         let tag = match self {
             Self::Message => {
                 return callback(domain_separated_digest(message).to_hex().as_bytes());
@@ -380,7 +384,7 @@ pub struct KeyRotationOutcome {
 }
 
 /// Whether `label` may name an identity: 1 to [`LABEL_CHARS_MAX`] characters, no control characters.
-pub fn is_valid_label(label: &str) -> bool {
+pub fn is_valid_identity_label(label: &str) -> bool {
     // A character has at most four bytes, so the length check avoids scanning long input.
     let is_short = label.len() <= 4 * LABEL_CHARS_MAX && label.chars().count() <= LABEL_CHARS_MAX;
     !label.is_empty() && is_short && !label.chars().any(char::is_control)
@@ -467,7 +471,7 @@ pub enum VerifyError {
 pub fn verify_encoded_signature(claim: &UnverifiedSignature) -> Result<(), VerifyError> {
     let signature = Signature::from_hex(&claim.signature)?;
     let key = PublicKey::from_hex(&claim.public_key)?;
-    key.verify_message(&claim.message, &signature)
+    key.verify_prehashed_or_raw_message(&claim.message, &signature)
 }
 
 /// Verifies several hex-encoded signatures in order. Consecutive ones with the same public key validate it only once.
@@ -481,7 +485,7 @@ pub fn verify_encoded_signatures(claims: &[UnverifiedSignature]) -> Vec<Result<(
                 _ => PublicKey::from_hex(public_key),
             };
             last = Some((public_key, key));
-            key?.verify_message(message, &signature)
+            key?.verify_prehashed_or_raw_message(message, &signature)
         }));
     }
     results

@@ -78,7 +78,7 @@ impl std::fmt::Display for DisplayByteOffset {
 /// # Errors
 /// [`JsonError`] with the byte offset if the input is not strict I-JSON.
 pub fn parse(bytes: &[u8]) -> Result<Value, JsonError> {
-    parse_nested(bytes, DEPTH_MAX)
+    parse_with_max_depth(bytes, DEPTH_MAX)
 }
 
 /// As [`parse`] with a custom depth limit, for documents that embed others. Recursion uses a few hundred bytes of stack
@@ -86,7 +86,7 @@ pub fn parse(bytes: &[u8]) -> Result<Value, JsonError> {
 ///
 /// # Errors
 /// As [`parse`].
-pub fn parse_nested(bytes: &[u8], depth_max: usize) -> Result<Value, JsonError> {
+pub fn parse_with_max_depth(bytes: &[u8], depth_max: usize) -> Result<Value, JsonError> {
     JsonReader::new(decode_utf8(bytes)?, depth_max).parse_document::<JsonValueBuilder>()
 }
 

@@ -138,12 +138,12 @@ impl ReplayWindow {
         if of_sender >= self.limits.per_sender_max {
             return Err(ReplayError::SenderFull { max: self.limits.per_sender_max });
         }
-        self.restore(nonce, expires_ms);
+        self.restore_persisted_nonce(nonce, expires_ms);
         Ok(())
     }
 
     /// Re-adds a persisted nonce after a restart, ignoring the capacity limits.
-    pub fn restore(&mut self, nonce: Nonce, expires_ms: i64) {
+    pub fn restore_persisted_nonce(&mut self, nonce: Nonce, expires_ms: i64) {
         if self.expires_ms.insert(nonce, expires_ms).is_none() {
             self.by_expiry.insert((expires_ms, nonce));
             *self.per_sender.entry(nonce.public_key).or_default() += 1;
@@ -151,7 +151,7 @@ impl ReplayWindow {
     }
 
     /// Releases a nonce that could not be persisted, so that the envelope can be retried.
-    pub fn release(&mut self, nonce: &Nonce) {
+    pub fn release_nonce(&mut self, nonce: &Nonce) {
         if let Some(expires_ms) = self.expires_ms.remove(nonce) {
             self.by_expiry.remove(&(expires_ms, *nonce));
             if let Some(count) = self.per_sender.get_mut(&nonce.public_key) {
@@ -187,7 +187,7 @@ impl ReplayWindow {
             && expires_ms < now_ms
         {
             self.closed_until_ms = self.closed_until_ms.max(expires_ms);
-            self.release(&nonce);
+            self.release_nonce(&nonce);
         }
     }
 }
@@ -299,7 +299,7 @@ mod tests {
     fn a_nonce_that_was_not_persisted_can_be_retried() {
         let mut window = window();
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
-        window.release(&nonce(1, 1));
+        window.release_nonce(&nonce(1, 1));
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
     }
 

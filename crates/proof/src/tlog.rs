@@ -13,7 +13,7 @@ mod tile;
 mod tree;
 mod witness;
 
-pub use note::{Checkpoint, LogKey, NoteError, SignedCheckpoint};
+pub use note::{Checkpoint, LogVerifierKey, NoteError, SignedCheckpoint};
 pub use proof::{InclusionProof, ProofError};
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};

@@ -15,12 +15,12 @@
 //! use std::{sync::Arc, time::Duration};
 //!
 //! use bizra_agents::agent::{AgentEvent, AgentNextAction};
-//! use bizra_agents::{permit::AgentCapabilityGrant, turn::{AgentTurnInput, AgentInvocationEffects}};
+//! use bizra_agents::{permit::AgentCapabilityGrant, turn::{AgentInvocationInput, AgentInvocationEffects}};
 //! use bizra_sandbox::{CompiledComponent, TURN_FUEL};
-//! # use bizra_agents::turn::{AgentCompletion, AgentHost, HostFuture};
+//! # use bizra_agents::turn::{ModelCompletionForAgent, AgentHost, HostFuture};
 //! # struct NoHost;
 //! # impl AgentHost for NoHost {
-//! #     fn generate(&self, _: String, _: u64) -> HostFuture<'_, AgentCompletion> { unreachable!() }
+//! #     fn generate(&self, _: String, _: u64) -> HostFuture<'_, ModelCompletionForAgent> { unreachable!() }
 //! #     fn learn_pattern(&self, _: String) -> HostFuture<'_, ()> { unreachable!() }
 //! #     fn recall(&self, _: String) -> HostFuture<'_, Vec<String>> { unreachable!() }
 //! #     fn list_agents(&self) -> HostFuture<'_, Vec<(String, String)>> { unreachable!() }
@@ -34,7 +34,7 @@
 //!
 //! let component = CompiledComponent::compile(wat.as_bytes())?;
 //! let input = r#"{"text":"hello"}"#;
-//! let turn = AgentTurnInput {
+//! let turn = AgentInvocationInput {
 //!     before: AgentInvocationEffects::default(),
 //!     grant: AgentCapabilityGrant::default(),
 //!     event: AgentEvent::Start(input.into()),
@@ -57,8 +57,8 @@ use bizra_agents::agent::{
 };
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::turn::{
-    AgentHost, AgentInvocationEffects, AgentInvocationError, AgentTurnInput, CODE_BYTES_MAX,
-    TurnOutcome, check_imports,
+    AgentHost, AgentInvocationEffects, AgentInvocationError, AgentInvocationInput,
+    AgentInvocationOutcome, CODE_BYTES_MAX, check_imports,
 };
 use bizra_proof::envelope::PARENTS_MAX;
 use tokio::task::coop::consume_budget;
@@ -143,10 +143,10 @@ impl CompiledComponent {
     /// Runs one turn: the agent handles one event in a fresh instance. Dropping the future stops the guest.
     pub async fn invoke_agent(
         &self,
-        turn: AgentTurnInput,
+        turn: AgentInvocationInput,
         host: Arc<dyn AgentHost>,
-    ) -> TurnOutcome {
-        let AgentTurnInput { before: effects, grant, event, now_ms, timeout } = turn;
+    ) -> AgentInvocationOutcome {
+        let AgentInvocationInput { before: effects, grant, event, now_ms, timeout } = turn;
         // The host node may have narrowed the grant since the agent arrived.
         if let Err(error) = check_imports(&self.imports, &grant) {
             return (effects, Err(AgentInvocationError::Failed(error.to_string())));
@@ -176,7 +176,7 @@ impl CompiledComponent {
             Ok(next)
         };
         let next = match tokio::time::timeout(timeout, turn).await {
-            Ok(next) => next.map_err(|error| map_turn_error(&error)),
+            Ok(next) => next.map_err(|error| to_agent_invocation_error(&error)),
             Err(_) => Err(AgentInvocationError::Failed(format!(
                 "the agent invocation took more than {timeout:?} (agents.turn_seconds)"
             ))),
@@ -217,7 +217,7 @@ impl From<wit::types::Next> for AgentNextAction {
     }
 }
 
-fn map_turn_error(error: &wasmtime::Error) -> AgentInvocationError {
+fn to_agent_invocation_error(error: &wasmtime::Error) -> AgentInvocationError {
     match (error.downcast_ref::<Trap>(), error.downcast_ref::<AgentInvocationError>()) {
         (Some(Trap::OutOfFuel), _) => AgentInvocationError::Spent("fuel".into()),
         (_, Some(error)) => error.clone(),

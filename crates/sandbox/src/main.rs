@@ -15,7 +15,7 @@ use bizra_agents::protocol::{
     CompileResult, EXIT_USAGE, HostCall, SandboxChannel, SandboxToHostMessage, VERSION, decode,
     encode, receive_channel_socket,
 };
-use bizra_agents::turn::{AgentCompletion, AgentHost, HostFuture};
+use bizra_agents::turn::{AgentHost, HostFuture, ModelCompletionForAgent};
 use bizra_sandbox::CompiledComponent;
 use bytes::Bytes;
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -73,7 +73,7 @@ fn serve_channel(socket: UnixStream) -> io::Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut channel = SandboxChannel::new(socket)?;
         match CODE.get() {
-            Some(code) => run_turn(code, channel).await,
+            Some(code) => serve_agent_invocation(code, channel).await,
             None => {
                 let compiled: CompileResult = CompiledComponent::compile(&channel.receive().await?)
                     .map(|code| CODE.get_or_init(|| code).imports().to_vec())
@@ -84,7 +84,10 @@ fn serve_channel(socket: UnixStream) -> io::Result<()> {
     })
 }
 
-async fn run_turn(component: &CompiledComponent, mut channel: SandboxChannel) -> io::Result<()> {
+async fn serve_agent_invocation(
+    component: &CompiledComponent,
+    mut channel: SandboxChannel,
+) -> io::Result<()> {
     let turn = decode(&channel.receive().await?)?;
     #[cfg(target_os = "linux")]
     set_idle_priority();
@@ -145,7 +148,7 @@ impl HostCallProxy {
 }
 
 impl AgentHost for HostCallProxy {
-    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, AgentCompletion> {
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, ModelCompletionForAgent> {
         self.call(HostCall::Generate(prompt, max_tokens))
     }
 

@@ -103,7 +103,7 @@ pub(super) struct StoreMetadata {
 
 impl StoreMetadata {
     /// Whether the tables have the current layout.
-    pub(super) fn has_current_layout(&self) -> bool {
+    pub(super) fn has_current_table_layout(&self) -> bool {
         matches!(self.format, Some(3 | FORMAT_CURRENT))
     }
 
@@ -217,7 +217,7 @@ fn write_metadata(
     // Apply first: the records' checksums cover the log id, which may change below.
     wal::apply_records_to_tables(&write, unapplied)?;
     if is_restored {
-        ledger::suspend_keys(&write)?;
+        ledger::suspend_all_api_keys(&write)?;
     }
     {
         let mut table = write.open_table(ABOUT)?;
@@ -290,7 +290,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn owner(&self) -> Result<Option<NodeId>, StoreError> {
+    pub fn owner_node_id(&self) -> Result<Option<NodeId>, StoreError> {
         self.read(|read| {
             if let Some(table) = missing_table_as_none(read.open_table(ABOUT))?
                 && let Some(owner) = table.get(OWNER)?
@@ -307,10 +307,10 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn set_owner_node_id(&self, owner: NodeId) -> Result<(), StoreError> {
-        if self.owner()? == Some(owner) {
+        if self.owner_node_id()? == Some(owner) {
             return Ok(());
         }
-        self.submit(WriteOp::SetOwner(owner)).await.map(|_| ())
+        self.submit_write_and_wait(WriteOp::SetOwner(owner)).await.map(|_| ())
     }
 
     /// Time at which the database file was found to be a copy (such as a restored backup), in Unix milliseconds; `None`
@@ -335,7 +335,7 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn acknowledge_restored_copy(&self) -> Result<(), StoreError> {
-        self.submit(WriteOp::AcceptCopy).await?;
+        self.submit_write_and_wait(WriteOp::AcceptCopy).await?;
         self.shared.copied_ms.store(0, Ordering::Release);
         self.shared.loss.store(None);
         Ok(())
@@ -353,7 +353,7 @@ impl Store {
     }
 
     /// Time at which another node was first seen signing with this node's key, in Unix milliseconds.
-    pub fn duplicate_node_seen_ms(&self) -> Option<i64> {
+    pub fn duplicate_identity_seen_ms(&self) -> Option<i64> {
         self.shared.duplicate_node_ms.get().copied()
     }
 }

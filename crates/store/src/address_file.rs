@@ -24,7 +24,7 @@ pub struct RunningNodeAddress {
     pub pid: u32,
     /// Base URL of the node: `http://address:port`, or `https://address:port` with TLS.
     pub url: String,
-    /// [`fingerprint`] of the node's TLS certificate.
+    /// [`certificate_fingerprint`] of the node's TLS certificate.
     pub certificate: Option<String>,
 }
 
@@ -51,7 +51,7 @@ pub fn local_client_url(address: SocketAddr, is_tls: bool) -> String {
 }
 
 /// Returns the fingerprint of a DER certificate: BLAKE3, in hex.
-pub fn fingerprint(certificate: &[u8]) -> String {
+pub fn certificate_fingerprint(certificate: &[u8]) -> String {
     blake3::hash(certificate).to_hex().to_string()
 }
 
@@ -138,7 +138,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let here = RunningNodeAddress::for_current_process(
             "127.0.0.1:5".parse().unwrap(),
-            Some(fingerprint(b"x")),
+            Some(certificate_fingerprint(b"x")),
         );
         assert_eq!(read_address_file(dir.path(), Some(here.pid)).unwrap(), None);
         write(dir.path(), &here).unwrap();

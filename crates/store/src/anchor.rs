@@ -41,7 +41,7 @@ impl DurableEnvelopeCount {
 
 /// Opens or creates `node.anchor` (mode 0600), the file that counts acknowledged envelopes in order to detect data
 /// loss.
-pub(super) fn open_log_size_marker(data_dir: &Path) -> io::Result<File> {
+pub(super) fn open_envelope_count_file(data_dir: &Path) -> io::Result<File> {
     OpenOptions::new()
         .write(true)
         .create(true)

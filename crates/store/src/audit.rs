@@ -16,7 +16,7 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use bizra_proof::audit::{AuditChainError, AuditEvent, AuditedCall};
+use bizra_proof::audit::{AuditChainError, AuditEvent, AuditedApiCall};
 use files::AuditFile;
 use tokio::sync::oneshot;
 
@@ -114,7 +114,7 @@ impl Default for AuditLogRotationLimits {
 }
 
 struct AuditAppendRequest {
-    call: AuditedCall,
+    call: AuditedApiCall,
     reply: oneshot::Sender<Result<u64, AuditError>>,
 }
 
@@ -162,7 +162,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// [`AuditError`]; the call is then not recorded.
-    pub async fn append(&self, call: AuditedCall) -> Result<u64, AuditError> {
+    pub async fn append(&self, call: AuditedApiCall) -> Result<u64, AuditError> {
         let (reply, recorded) = oneshot::channel();
         {
             let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);

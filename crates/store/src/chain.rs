@@ -35,7 +35,7 @@ fn block_key(federation: Digest, height: u64) -> String {
 
 impl KeyValueWriteBatch {
     /// Adds a write of the consensus state to the batch.
-    pub fn put_chain(&mut self, chain: &PersistedChain) {
+    pub fn put_consensus_state(&mut self, chain: &PersistedChain) {
         self.put(KeyValueTable::Chain, STATE, chain);
     }
 
@@ -46,12 +46,12 @@ impl KeyValueWriteBatch {
     }
 
     /// Appends to the consensus write-ahead log, which has `existing_count` entries so far.
-    pub fn append_wal(&mut self, existing_count: usize, entries: &[WalEntry]) {
+    pub fn append_consensus_wal(&mut self, existing_count: usize, entries: &[WalEntry]) {
         self.put(KeyValueTable::Chain, format!("{WAL}{existing_count:020}"), &entries);
     }
 
     /// Empties the write-ahead log.
-    pub fn clear_wal(&mut self) {
+    pub fn clear_consensus_wal(&mut self) {
         self.remove_prefix(KeyValueTable::Chain, WAL);
     }
 }
@@ -77,7 +77,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn blocks(
+    pub fn read_committed_block_page(
         &self,
         federation: Digest,
         first_height: u64,

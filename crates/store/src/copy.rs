@@ -52,16 +52,16 @@ impl TableCopier<'_> {
     }
 }
 
-/// Runs crash recovery on the store in `data_dir`, so that [`snapshot`] can read it. No node may be running on it.
+/// Runs crash recovery on the store in `data_dir`, so that [`snapshot_store_to_dir`] can read it. No node may be running on it.
 ///
 /// Avoids migration where possible: the disk may be full, and an earlier version may be started on the store again.
 ///
 /// # Errors
 /// As [`Store::open`].
-pub fn repair(data_dir: &Path) -> Result<(), StoreError> {
+pub fn run_crash_recovery(data_dir: &Path) -> Result<(), StoreError> {
     let open = || {
         let db = (StoreIoBackend::on_disk(data_dir, 0).ok()?.open)(false).ok()?;
-        about::StoreMetadata::read(&db).ok().filter(about::StoreMetadata::has_current_layout)
+        about::StoreMetadata::read(&db).ok().filter(about::StoreMetadata::has_current_table_layout)
     };
     // redb panics on some corrupt pages.
     match catch_unwind(open) {
@@ -73,25 +73,25 @@ pub fn repair(data_dir: &Path) -> Result<(), StoreError> {
 
 /// Writes a point-in-time copy of the store in `data_dir` to the new directory `to`.
 ///
-/// The node may keep running and writing. If none is running, the store must have been closed cleanly; [`repair`]
+/// The node may keep running and writing. If none is running, the store must have been closed cleanly; [`run_crash_recovery`]
 /// ensures that.
 ///
 /// # Errors
 /// [`StoreError::Open`] with the file that could not be read or written.
-pub fn snapshot(data_dir: &Path, to: &Path) -> Result<(), StoreError> {
+pub fn snapshot_store_to_dir(data_dir: &Path, to: &Path) -> Result<(), StoreError> {
     let to = to.join(FILE);
     let file = create_owner_only(&to).map_err(|error| StoreError::Open {
         path: to.display().to_string(),
         reason: error.to_string(),
     })?;
-    snapshot_into(data_dir, file)
+    snapshot_store_to_file(data_dir, file)
 }
 
 /// Writes a point-in-time copy of the store into `to`, an empty file that is open for reading and writing.
 ///
 /// # Errors
-/// As [`snapshot`].
-pub fn snapshot_into(data_dir: &Path, to: File) -> Result<(), StoreError> {
+/// As [`snapshot_store_to_dir`].
+pub fn snapshot_store_to_file(data_dir: &Path, to: File) -> Result<(), StoreError> {
     let from = data_dir.join(FILE);
     let failed =
         |path: &Path, reason: String| StoreError::Open { path: path.display().to_string(), reason };

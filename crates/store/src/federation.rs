@@ -27,8 +27,8 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn save_federation(&self, state: Vec<u8>) -> Result<(), StoreError> {
-        match self.submit(WriteOp::Federation(state)).await? {
+    pub async fn save_federation_state(&self, state: Vec<u8>) -> Result<(), StoreError> {
+        match self.submit_write_and_wait(WriteOp::Federation(state)).await? {
             WriteOpResult::FederationSaved => Ok(()),
             _ => Err(StoreError::Closed),
         }

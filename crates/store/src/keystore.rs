@@ -23,7 +23,7 @@ use arc_swap::ArcSwap;
 use bizra_os::private_file;
 use bizra_os::private_file::{check_permissions, remove_leftover_temp_files, sync_dir};
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_label};
+use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_identity_label};
 use zeroize::Zeroizing;
 
 mod cipher;
@@ -88,7 +88,7 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`]: a keystore is read in full or not at all.
     pub fn load_or_generate(&self) -> Result<Arc<Vec<StoredIdentity>>, KeystoreError> {
-        let held = self.lock();
+        let held = self.lock_data_key();
         let key = held.as_ref();
         let mut identities = self.recover_and_read_identities(key)?;
         if identities.is_empty() {
@@ -105,7 +105,7 @@ impl Keystore {
     /// # Errors
     /// As [`Keystore::load_or_generate`].
     pub fn read_identities(&self) -> Result<Arc<Vec<StoredIdentity>>, KeystoreError> {
-        let held = self.lock();
+        let held = self.lock_data_key();
         if !self.dir.exists() {
             return Ok(Arc::default());
         }
@@ -122,15 +122,15 @@ impl Keystore {
     ///
     /// # Errors
     /// [`KeystoreError`]; existing identities are unchanged.
-    pub fn generate(
+    pub fn generate_identity(
         &self,
         label: Option<String>,
         activate: bool,
     ) -> Result<IdentityInfo, KeystoreError> {
-        if label.as_deref().is_some_and(|label| !is_valid_label(label)) {
+        if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
             return Err(KeystoreError::Label);
         }
-        let held = self.lock();
+        let held = self.lock_data_key();
         let key = held.as_ref();
         let mut identities = self.recover_and_read_identities(key)?;
         if identities.is_empty() {
@@ -155,7 +155,7 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`]; the previous identity then stays active.
     pub fn activate(&self, id: NodeId) -> Result<IdentityInfo, KeystoreError> {
-        let held = self.lock();
+        let held = self.lock_data_key();
         let identities =
             self.resolve_active_identity(self.recover_and_read_identities(held.as_ref())?)?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
@@ -169,7 +169,7 @@ impl Keystore {
         Ok(IdentityInfo { is_active: true, ..identity.info.clone() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<CipherKey>> {
+    fn lock_data_key(&self) -> MutexGuard<'_, Option<CipherKey>> {
         self.data_key.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -182,8 +182,8 @@ impl Keystore {
         &self,
         key: Option<&CipherKey>,
     ) -> Result<Vec<StoredIdentity>, KeystoreError> {
-        self.prepare_dir()?;
-        let key = self.encryption_key(key)?;
+        self.create_dir_and_remove_temp_files()?;
+        let key = self.require_data_key_if_encrypted(key)?;
         let records = rotate::read_rotation_records(&self.dir)?;
         rotate::recover_interrupted_rotation(&self.dir, &records)?;
         let mut identities = self.read_identity_files(key)?;
@@ -195,7 +195,7 @@ impl Keystore {
     }
 
     /// Creates the directory if needed, and removes temporary files left by a crash.
-    fn prepare_dir(&self) -> Result<(), KeystoreError> {
+    fn create_dir_and_remove_temp_files(&self) -> Result<(), KeystoreError> {
         let fail = |source| KeystoreError::Io { path: self.dir.clone(), source };
         if !self.dir.exists() {
             DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(fail)?;
@@ -293,7 +293,7 @@ impl Keystore {
         label: Option<String>,
         key: Option<&CipherKey>,
     ) -> Result<StoredIdentity, KeystoreError> {
-        let node_key = new_key()?;
+        let node_key = generate_node_key()?;
         let public_key = *node_key.public_key();
         let node_id = public_key.node_id();
         let name = format!("{node_id}{SUFFIX}");
@@ -306,7 +306,7 @@ impl Keystore {
             &name,
             &node_key,
             label.as_deref(),
-            self.encryption_key(key)?,
+            self.require_data_key_if_encrypted(key)?,
         )?;
         let info = IdentityInfo { node_id, public_key, label, is_active: false, rotation: None };
         Ok(StoredIdentity { info, key: Arc::new(node_key) })
@@ -328,7 +328,7 @@ fn latest_successor(id: NodeId, identities: &[StoredIdentity]) -> Option<NodeId>
 }
 
 /// Generates a key from the system's RNG.
-fn new_key() -> Result<NodeKey, KeystoreError> {
+fn generate_node_key() -> Result<NodeKey, KeystoreError> {
     let mut secret = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *secret).map_err(KeystoreError::Random)?;
     Ok(NodeKey::from_secret(&secret))

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use bizra_domain::ledger::{
-    ALL_TIME, ApiKeyBudgets, LOCAL, LedgerEntry, OWNER, RETENTION_DAYS, StoredApiKey, Usage,
-    UsageReceipt, day_number, member_account_name,
+    ALL_TIME, ApiKeyRegistry, LOCAL, LedgerEntry, OWNER, RETENTION_DAYS, StoredApiKey,
+    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
 };
 use bizra_proof::identity::PublicKey;
 use redb::{ReadableTable, WriteTransaction};
@@ -26,12 +26,14 @@ fn daily_usage_key(day: u32, account: &str, machine: &str, model: &str) -> Strin
     format!("{}{account}/{machine}/{model}", day_key(day))
 }
 
-fn receipt_key(provider: PublicKey, consumer: PublicKey) -> String {
+fn usage_receipt_row_key(provider: PublicKey, consumer: PublicKey) -> String {
     format!("receipt/{provider}/{consumer}")
 }
 
 /// Sums usage ledger entries by day, account, machine and model.
-fn sum_by_key(postings: impl Iterator<Item = LedgerEntry>) -> BTreeMap<String, LedgerEntry> {
+fn sum_by_daily_usage_key(
+    postings: impl Iterator<Item = LedgerEntry>,
+) -> BTreeMap<String, LedgerEntry> {
     let mut sums = BTreeMap::<String, LedgerEntry>::new();
     for it in postings {
         let key = daily_usage_key(it.day, &it.account, &it.machine, &it.model);
@@ -46,7 +48,7 @@ pub(super) fn add_to_daily_totals(
     debits: &[&LedgerEntry],
 ) -> Result<(), redb::Error> {
     let Some(first) = debits.first() else { return Ok(()) };
-    let sums = sum_by_key(debits.iter().flat_map(|debit| debit.to_double_entries()));
+    let sums = sum_by_daily_usage_key(debits.iter().flat_map(|debit| debit.to_double_entries()));
     let mut table = write.open_table(KeyValueTable::Ledger.redb_definition())?;
     let mut has_grown = false;
     for (key, mut sum) in sums {
@@ -65,14 +67,14 @@ pub(super) fn add_to_daily_totals(
     Ok(())
 }
 
-fn key_removal_batch(keys: &[StoredApiKey]) -> KeyValueWriteBatch {
+fn api_key_removal_batch(keys: &[StoredApiKey]) -> KeyValueWriteBatch {
     let mut batch = KeyValueWriteBatch::default();
     keys.iter().for_each(|key| batch.remove(KeyValueTable::Keys, &key.name));
     batch
 }
 
 /// Suspends every API key that has a secret (not the accounts of federation members), after a backup is restored.
-pub(super) fn suspend_keys(write: &WriteTransaction) -> Result<(), redb::Error> {
+pub(super) fn suspend_all_api_keys(write: &WriteTransaction) -> Result<(), redb::Error> {
     let mut batch = KeyValueWriteBatch::default();
     for row in write.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
         let (name, json) = row?;
@@ -104,30 +106,30 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn load_api_key_budgets(&self, now_ms: i64) -> Result<ApiKeyBudgets, StoreError> {
+    pub fn load_api_key_budgets(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
         let mut keys = self.rows_with_prefix(KeyValueTable::Keys, "")?;
         if let Some(dir) = &self.shared.data_dir {
             let revoked = revoked::take_revoked_api_keys(dir, &mut keys)
                 .map_err(|error| StoreError::Read(error.to_string()))?;
             if !revoked.is_empty() && self.current_write_error().is_none() {
                 // They were revoked on a full disk. If this fails too, the next start tries again.
-                drop(self.enqueue(WriteOp::Rows(key_removal_batch(&revoked))));
+                drop(self.enqueue(WriteOp::Rows(api_key_removal_batch(&revoked))));
             }
         }
-        Ok(ApiKeyBudgets::new(keys, &self.usage_totals(day_number(now_ms))?, now_ms))
+        Ok(ApiKeyRegistry::new(keys, &self.usage_totals(utc_days_since_epoch(now_ms))?, now_ms))
     }
 
     /// Revokes an API key. Returns once the revocation is durable; needs no free disk space.
     ///
     /// # Errors
     /// As [`Store::append_envelope`], if `revoked-keys` cannot be written either.
-    pub async fn revoke_key(&self, key: &StoredApiKey) -> Result<(), StoreError> {
+    pub async fn persist_api_key_revocation(&self, key: &StoredApiKey) -> Result<(), StoreError> {
         let (dir, revoked) = (self.shared.data_dir.clone(), key.clone());
         let noted = tokio::task::spawn_blocking(move || {
             dir.is_some_and(|dir| revoked::append_revoked_key(&dir, &revoked).is_ok())
         });
         let is_noted = noted.await.unwrap_or(false);
-        let removal = key_removal_batch(std::slice::from_ref(key));
+        let removal = api_key_removal_batch(std::slice::from_ref(key));
         if !is_noted {
             return self.write_rows(removal).await;
         }
@@ -143,11 +145,15 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn usage_totals(&self, day: u32) -> Result<Vec<LedgerEntry>, StoreError> {
-        self.totals_with_prefix(day, &day_key(day))
+        self.usage_totals_with_key_prefix(day, &day_key(day))
     }
 
     /// Reads a day's usage totals whose row keys start with `prefix`, including charges still in the write-ahead log.
-    fn totals_with_prefix(&self, day: u32, prefix: &str) -> Result<Vec<LedgerEntry>, StoreError> {
+    fn usage_totals_with_key_prefix(
+        &self,
+        day: u32,
+        prefix: &str,
+    ) -> Result<Vec<LedgerEntry>, StoreError> {
         // Read the log before the tables: any record removed from it by then is already in the tables.
         let mut ahead = Vec::new();
         for record in self.shared.unapplied_wal_records().iter() {
@@ -169,7 +175,7 @@ impl Store {
                     all.push(parse_json_row(key.value(), json.value())?);
                 }
             }
-            let sums = sum_by_key(all.into_iter()).into_iter();
+            let sums = sum_by_daily_usage_key(all.into_iter()).into_iter();
             Ok(sums.filter(|(key, _)| key.starts_with(prefix)).map(|(_, sum)| sum).collect())
         })
     }
@@ -179,11 +185,16 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn usage_exchanged_with(&self, member: PublicKey) -> Result<(Usage, Usage), StoreError> {
+    pub fn usage_exchanged_with(
+        &self,
+        member: PublicKey,
+    ) -> Result<(UsageCounters, UsageCounters), StoreError> {
         let member = member_account_name(member.node_id());
         let total = |account: &str, machine: &str| {
-            let sums =
-                self.totals_with_prefix(ALL_TIME, &daily_usage_key(ALL_TIME, account, machine, ""));
+            let sums = self.usage_totals_with_key_prefix(
+                ALL_TIME,
+                &daily_usage_key(ALL_TIME, account, machine, ""),
+            );
             sums.map(|sums| sums.first().map(|it| it.usage).unwrap_or_default())
         };
         Ok((total(&member, LOCAL)?, total(OWNER, &member)?))
@@ -198,7 +209,7 @@ impl Store {
         provider: PublicKey,
         consumer: PublicKey,
     ) -> Result<Option<UsageReceipt>, StoreError> {
-        self.read_row(KeyValueTable::Ledger, &receipt_key(provider, consumer))
+        self.read_row(KeyValueTable::Ledger, &usage_receipt_row_key(provider, consumer))
     }
 
     /// Stores a usage receipt (two peers' signed total of the inference that one served the other), replacing their
@@ -206,9 +217,13 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn save_receipt(&self, receipt: &UsageReceipt) -> Result<(), StoreError> {
+    pub async fn save_usage_receipt(&self, receipt: &UsageReceipt) -> Result<(), StoreError> {
         let mut batch = KeyValueWriteBatch::default();
-        batch.put(KeyValueTable::Ledger, receipt_key(receipt.provider, receipt.consumer), receipt);
+        batch.put(
+            KeyValueTable::Ledger,
+            usage_receipt_row_key(receipt.provider, receipt.consumer),
+            receipt,
+        );
         self.write_rows(batch).await
     }
 }

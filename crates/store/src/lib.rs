@@ -49,10 +49,11 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use bizra_domain::ledger::AnswerAttribution;
 use bizra_os::clock;
-use bizra_os::machine::free_bytes;
+use bizra_os::machine::available_disk_bytes;
 use bizra_proof::envelope::log::ErasureSelection;
 use bizra_proof::envelope::{
-    EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, ImplausibleSystemClock, LogRetention,
+    EnvelopeId, EnvelopeLogPageQuery, EnvelopeRetentionPolicy, EnvelopeSummary,
+    ImplausibleSystemClock,
 };
 use bizra_proof::question::Salt;
 use bizra_proof::replay::Nonce;
@@ -91,9 +92,9 @@ mod writer;
 use about::InodeAndBirthTime;
 pub use anchor::FILE as ANCHOR_FILE;
 pub use chain::PersistedChain;
-pub use copy::{repair, snapshot, snapshot_into};
+pub use copy::{run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file};
 pub use patterns::{
-    PatternLoadStatus, PatternRepairCounts, PatternWriteBatch, PatternWriteOutcome,
+    PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
 pub use proposals::SaveProposalOutcome;
 pub use rows::{KeyValueTable, KeyValueWriteBatch};
@@ -279,7 +280,7 @@ impl StoreIoBackend {
                 let dir = dir.clone();
                 move || probe_disk_write(&dir)
             }),
-            free_bytes: Box::new(move || free_bytes(&dir)),
+            free_bytes: Box::new(move || available_disk_bytes(&dir)),
             free_bytes_min,
             file: Box::new(move || {
                 let mut header = [0; HEADER_BYTES];
@@ -331,7 +332,7 @@ struct SharedStoreState {
     /// Current reason why new envelopes cannot be stored, if any: a failed write or low disk space.
     write_error: ArcSwapOption<StoreError>,
     /// Age and size limits of the envelope log; unlimited if unset.
-    retention: OnceLock<LogRetention>,
+    retention: OnceLock<EnvelopeRetentionPolicy>,
     /// Time at which another node was seen signing with this node's key.
     duplicate_node_ms: OnceLock<i64>,
     /// Currently detected problem with the system clock: an implausible reading.
@@ -369,13 +370,13 @@ impl SharedStoreState {
 }
 
 /// The writer and its queue. Locked by the one thread that writes; `None` once the store is closed.
-type WriterSlot = Mutex<Option<(StoreWriter, Receiver<WriteJob>)>>;
+type LockedWriterAndQueue = Mutex<Option<(StoreWriter, Receiver<WriteJob>)>>;
 
 /// Embedded database of a node (redb) with a single writer thread. Opened once and shared by all callers.
 pub struct Store {
     shared: Arc<SharedStoreState>,
     queue: Mutex<Option<SyncSender<WriteJob>>>,
-    writer: Arc<WriterSlot>,
+    writer: Arc<LockedWriterAndQueue>,
     /// Number of operations queued or being written.
     waiting: Arc<AtomicU64>,
     /// Locks for appending to conversations, which share them by hash.
@@ -481,18 +482,18 @@ impl Store {
     }
 
     /// Returns how long the writer has been busy with its current batch: normally milliseconds, unless the disk hangs.
-    pub fn current_write_duration(&self) -> Duration {
+    pub fn current_write_elapsed(&self) -> Duration {
         let since = self.shared.writing_since.lock().unwrap_or_else(PoisonError::into_inner);
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Sets the log's retention limits by age and size. Only the first call takes effect.
-    pub fn set_retention(&self, retention: LogRetention) {
+    pub fn set_retention(&self, retention: EnvelopeRetentionPolicy) {
         let _ = self.shared.retention.set(retention);
     }
 
     /// Stores only the metadata and hashes of envelopes from now on, without the text of answers.
-    pub fn stop_storing_bodies(&self) {
+    pub fn stop_storing_envelope_bodies(&self) {
         self.shared.discards_bodies.store(true, Ordering::Relaxed);
     }
 
@@ -507,11 +508,16 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`]. If only the rewrite failed, the envelopes cannot be fetched any more, and the
     /// rewrite is tried again in the background.
-    pub async fn erase(&self, erasure: ErasureSelection) -> Result<u64, StoreError> {
-        let WriteOpResult::Erased(erased) = self.submit(WriteOp::Erase(erasure)).await? else {
+    pub async fn erase_envelopes_and_rewrite(
+        &self,
+        erasure: ErasureSelection,
+    ) -> Result<u64, StoreError> {
+        let WriteOpResult::Erased(erased) =
+            self.submit_write_and_wait(WriteOp::Erase(erasure)).await?
+        else {
             return Err(StoreError::Closed);
         };
-        self.submit(WriteOp::Rewrite).await.map(|_| erased)
+        self.submit_write_and_wait(WriteOp::Rewrite).await.map(|_| erased)
     }
 
     /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log `entry`, and the account to
@@ -531,7 +537,7 @@ impl Store {
             false => (Vec::new(), attribution.map(|it| AnswerAttribution { salt: None, ..it })),
         };
         match self
-            .submit(WriteOp::Append {
+            .submit_write_and_wait(WriteOp::Append {
                 head: summary,
                 entry,
                 json,
@@ -557,7 +563,7 @@ impl Store {
         closed_until_ms: i64,
     ) -> Result<NonceCheckResult, StoreError> {
         let op = WriteOp::RecordNonce { nonce, content_hash, expires_ms, closed_until_ms };
-        match self.submit(op).await? {
+        match self.submit_write_and_wait(op).await? {
             WriteOpResult::Recorded(recorded) => Ok(recorded),
             _ => Err(StoreError::Closed),
         }
@@ -569,7 +575,7 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn reset_replay_window(&self, until_ms: i64) -> Result<(), StoreError> {
-        self.submit(WriteOp::ResetReplayWindow(until_ms)).await.map(|_| ())
+        self.submit_write_and_wait(WriteOp::ResetReplayWindow(until_ms)).await.map(|_| ())
     }
 
     /// Returns once all previously submitted writes are durable.
@@ -577,7 +583,7 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn flush(&self) -> Result<(), StoreError> {
-        self.submit(WriteOp::Flush).await.map(|_| ())
+        self.submit_write_and_wait(WriteOp::Flush).await.map(|_| ())
     }
 
     /// Looks up the JSON of a logged envelope; `None` also if only its metadata is stored. Blocks on disk I/O.
@@ -587,7 +593,7 @@ impl Store {
     pub fn find_envelope(&self, id: EnvelopeId) -> Result<Option<Vec<u8>>, StoreError> {
         if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
         {
-            let json = log::decode_entry(&record.packed);
+            let json = log::decode_envelope_row_json(&record.packed);
             return json.map_err(|error| StoreError::Read(error.to_string()));
         }
         self.read(|read| log::find_envelope_json(read, id))
@@ -600,7 +606,7 @@ impl Store {
     pub fn envelope_owner(&self, id: EnvelopeId) -> Result<Option<String>, StoreError> {
         if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
         {
-            return Ok(record.owner().map(str::to_owned));
+            return Ok(record.owner_account().map(str::to_owned));
         }
         self.read(|read| log::find_owner_account(read, id))
     }
@@ -633,7 +639,7 @@ impl Store {
         // The write-ahead log first: a record that moves to the tables meanwhile is then seen twice, and not missed.
         let mut turns: Vec<_> =
             self.shared.unapplied_wal_records().iter().filter_map(turn).collect();
-        turns.extend(self.read(|read| log::latest_turns(read, conversation, count))?);
+        turns.extend(self.read(|read| log::latest_conversation_turns(read, conversation, count))?);
         turns.sort_by_key(|(turn, _)| std::cmp::Reverse(*turn));
         turns.dedup();
         turns.truncate(count);
@@ -651,7 +657,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn find_envelope_head(
+    pub fn find_envelope_summary(
         &self,
         id: EnvelopeId,
     ) -> Result<Option<EnvelopeSummary>, StoreError> {
@@ -659,7 +665,7 @@ impl Store {
         {
             return Ok(Some(record.head));
         }
-        self.read(|read| log::read_envelope_head(read, id))
+        self.read(|read| log::read_envelope_summary(read, id))
     }
 
     /// Lists the metadata of one page of logged envelopes, newest first. Blocks on disk I/O, and may wait for a
@@ -671,7 +677,7 @@ impl Store {
         &self,
         page: &EnvelopeLogPageQuery,
     ) -> Result<Vec<EnvelopeSummary>, StoreError> {
-        self.read_after_wal_applied(|read| log::list_heads(read, page))
+        self.read_after_wal_applied(|read| log::list_envelope_summaries(read, page))
     }
 
     /// Whether an envelope with this id and content hash was already accepted, and its replay protection record has not
@@ -770,11 +776,11 @@ impl Store {
     }
 
     /// Number of operations queued or being written.
-    pub fn pending_writes(&self) -> u64 {
+    pub fn pending_write_count(&self) -> u64 {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    async fn submit(&self, op: WriteOp) -> Result<WriteOpResult, StoreError> {
+    async fn submit_write_and_wait(&self, op: WriteOp) -> Result<WriteOpResult, StoreError> {
         self.enqueue(op)?.await.map_err(|_| StoreError::Closed)?
     }
 
@@ -802,7 +808,7 @@ impl Drop for Store {
 
 /// Runs the writer loop until a newer writer thread replaces this `generation` or the queue is closed. The writer is
 /// dropped with the queue.
-fn run_writer(writer: &WriterSlot, generation: Option<u64>) {
+fn run_writer(writer: &LockedWriterAndQueue, generation: Option<u64>) {
     let mut slot = writer.lock().unwrap_or_else(|poisoned| {
         writer.clear_poison();
         let mut slot = poisoned.into_inner();

@@ -12,7 +12,7 @@ use bizra_domain::ledger::{AnswerAttribution, account_from_owner_id};
 use bizra_os::clock;
 use bizra_proof::envelope::log::ErasureSelection;
 use bizra_proof::envelope::{
-    ENVELOPE_BYTES_MAX, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LogRetention,
+    ENVELOPE_BYTES_MAX, EnvelopeId, EnvelopeLogPageQuery, EnvelopeRetentionPolicy, EnvelopeSummary,
     SealedEnvelope,
 };
 use bizra_proof::question::Salt;
@@ -63,7 +63,7 @@ const HEAD_BYTES: u64 = 256;
 const PRUNED_MAX: usize = wal::RECORDS_MAX + 2 * BATCH_MAX;
 
 /// Tables of the envelope log, open for writing.
-pub(super) struct LogTables<'t> {
+pub(super) struct EnvelopeLogTables<'t> {
     envelopes: redb::Table<'t, u64, &'static [u8]>,
     heads: redb::Table<'t, &'static [u8; 16], (u64, &'static [u8; EnvelopeSummary::BYTES])>,
     times: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
@@ -74,7 +74,7 @@ pub(super) struct LogTables<'t> {
     tree: MerkleTreeTable<'t>,
 }
 
-impl<'t> LogTables<'t> {
+impl<'t> EnvelopeLogTables<'t> {
     pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
             envelopes: write.open_table(ENVELOPES)?,
@@ -101,19 +101,19 @@ impl<'t> LogTables<'t> {
         let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
         if let Some(number) = existing {
             let entry = self.envelopes.get(number)?;
-            let json = entry.map(|entry| decode_entry(entry.value())).transpose()?;
+            let json = entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?;
             return Ok(AppendOutcome::Existing(json.flatten()));
         }
         self.append_encoded([(
             head,
             entry,
-            encode_entry(logged_ms, json)?.as_slice(),
+            encode_envelope_row(logged_ms, json)?.as_slice(),
             attribution,
         )])?;
         Ok(AppendOutcome::New)
     }
 
-    /// Appends envelopes, already compressed by [`encode_entry`], whose ids are known to be new.
+    /// Appends envelopes, already compressed by [`encode_envelope_row`], whose ids are known to be new.
     pub(super) fn append_encoded<'a>(
         &mut self,
         rows: impl IntoIterator<
@@ -174,7 +174,7 @@ impl<'t> LogTables<'t> {
             let entry = self
                 .envelopes
                 .get(number)?
-                .map(|it| (entry_timestamp_ms(it.value()), it.value().len()));
+                .map(|it| (envelope_row_timestamp_ms(it.value()), it.value().len()));
             if let Some((logged_ms, length)) = entry.filter(|(_, length)| *length > TIME_BYTES) {
                 self.envelopes.insert(number, &logged_ms.to_be_bytes()[..])?;
                 self.salts.remove(number)?;
@@ -190,7 +190,7 @@ impl<'t> LogTables<'t> {
     /// Removes the oldest envelopes until the log is within its size and age limits. Their metadata is kept.
     pub(super) fn prune(
         &mut self,
-        retention: LogRetention,
+        retention: EnvelopeRetentionPolicy,
         now_ms: i64,
     ) -> Result<(), redb::Error> {
         let since_ms = retention.age_ms_max.map_or(i64::MIN, |age| now_ms.saturating_sub(age));
@@ -199,7 +199,7 @@ impl<'t> LogTables<'t> {
         let last = self.envelopes.last()?.map(|(number, _)| number.value());
         for _ in 0..PRUNED_MAX {
             let first = self.envelopes.first()?.map(|(number, entry)| {
-                (number.value(), entry_timestamp_ms(entry.value()), entry.value().len())
+                (number.value(), envelope_row_timestamp_ms(entry.value()), entry.value().len())
             });
             let Some((number, logged_ms, entry_bytes)) =
                 first.filter(|first| Some(first.0) != last)
@@ -235,7 +235,7 @@ pub(super) fn appended_envelope_count(read: &ReadTransaction) -> Result<u64, red
 /// Length in bytes of the timestamp that precedes the compressed JSON in a log entry.
 const TIME_BYTES: usize = 8;
 
-fn entry_timestamp_ms(entry: &[u8]) -> i64 {
+fn envelope_row_timestamp_ms(entry: &[u8]) -> i64 {
     entry.first_chunk().map_or(i64::MIN, |time| i64::from_be_bytes(*time))
 }
 
@@ -245,7 +245,7 @@ const DICTIONARY: &[u8] = include_bytes!("common.txt");
 
 /// Encodes a log entry: the timestamp, then the envelope's JSON compressed with DEFLATE (RFC 1951) and the preset
 /// [`DICTIONARY`]. Empty JSON yields only the timestamp.
-pub(super) fn encode_entry(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn encode_envelope_row(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
     if json.is_empty() {
         return Ok(logged_ms.to_be_bytes().to_vec());
     }
@@ -268,7 +268,7 @@ pub(super) fn encode_entry(logged_ms: i64, json: &[u8]) -> io::Result<Vec<u8>> {
 }
 
 /// Decompresses the JSON of an entry; `None` if the entry holds only its timestamp.
-pub(super) fn decode_entry(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
+pub(super) fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
     let Some(packed @ [_, ..]) = entry.get(TIME_BYTES..) else { return Ok(None) };
     let mut inflate = Decompress::new(false);
     inflate.set_dictionary(DICTIONARY)?;
@@ -284,7 +284,7 @@ pub(super) fn newest_logged_ms(db: &Database) -> Result<Option<i64>, redb::Error
     let Some(entries) = missing_table_as_none(db.begin_read()?.open_table(ENVELOPES))? else {
         return Ok(None);
     };
-    Ok(entries.last()?.map(|(_, entry)| entry_timestamp_ms(entry.value())))
+    Ok(entries.last()?.map(|(_, entry)| envelope_row_timestamp_ms(entry.value())))
 }
 
 pub(super) fn find_envelope_json(
@@ -294,7 +294,7 @@ pub(super) fn find_envelope_json(
     let Some(heads) = missing_table_as_none(read.open_table(HEADS))? else { return Ok(None) };
     let Some(number) = heads.get(&id.0)?.map(|row| row.value().0) else { return Ok(None) };
     let entry = read.open_table(ENVELOPES)?.get(number)?;
-    Ok(entry.map(|entry| decode_entry(entry.value())).transpose()?.flatten())
+    Ok(entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?.flatten())
 }
 
 pub(super) fn find_owner_account(
@@ -322,7 +322,7 @@ pub(super) fn find_salt(
 }
 
 /// Lists the latest `count` turns of a conversation, newest first.
-pub(super) fn latest_turns(
+pub(super) fn latest_conversation_turns(
     read: &ReadTransaction,
     conversation: &str,
     count: usize,
@@ -332,19 +332,19 @@ pub(super) fn latest_turns(
     for row in table.range((conversation, 0)..=(conversation, u64::MAX))?.rev().take(count) {
         let (key, id) = row?;
         turns.extend(
-            read_envelope_head(read, EnvelopeId(*id.value()))?.map(|head| (key.value().1, head)),
+            read_envelope_summary(read, EnvelopeId(*id.value()))?.map(|head| (key.value().1, head)),
         );
     }
     Ok(turns)
 }
 
 /// Whether free pages of the database file may still hold the bytes of removed envelopes.
-pub(super) fn has_stale_pages(read: &ReadTransaction) -> Result<bool, redb::Error> {
+pub(super) fn free_pages_may_hold_erased_data(read: &ReadTransaction) -> Result<bool, redb::Error> {
     let Some(state) = missing_table_as_none(read.open_table(STATE))? else { return Ok(false) };
     Ok(state.get(STALE)?.is_some())
 }
 
-pub(super) fn read_envelope_head(
+pub(super) fn read_envelope_summary(
     read: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<EnvelopeSummary>, redb::Error> {
@@ -365,17 +365,17 @@ pub(super) fn newest_envelope_summary(
     read: &ReadTransaction,
 ) -> Result<Option<EnvelopeSummary>, redb::Error> {
     let newest = EnvelopeLogPageQuery { limit: 1, since_ms: i64::MIN, after: None };
-    Ok(list_heads(read, &newest)?.into_iter().next())
+    Ok(list_envelope_summaries(read, &newest)?.into_iter().next())
 }
 
-pub(super) fn list_heads(
+pub(super) fn list_envelope_summaries(
     read: &ReadTransaction,
     page: &EnvelopeLogPageQuery,
 ) -> Result<Vec<EnvelopeSummary>, redb::Error> {
     let Some(times) = missing_table_as_none(read.open_table(TIMES))? else { return Ok(Vec::new()) };
     let end = match page.after {
         None => (i64::MAX, [0xff; 16]),
-        Some(after) => match read_envelope_head(read, after)? {
+        Some(after) => match read_envelope_summary(read, after)? {
             Some(head) => (head.at_ms, after.0),
             None => return Ok(Vec::new()),
         },
@@ -387,7 +387,7 @@ pub(super) fn list_heads(
     for entry in times.range((page.since_ms, &[0; 16])..(end.0, &end.1))?.rev().take(page.limit) {
         let (key, ()) = entry.map(|(key, _)| (key, ()))?;
         let id = EnvelopeId(*key.value().1);
-        heads.extend(read_envelope_head(read, id)?);
+        heads.extend(read_envelope_summary(read, id)?);
     }
     Ok(heads)
 }
@@ -419,7 +419,7 @@ const V1_HEADS: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
 pub(super) fn migrate_from_v1(db: &Database) -> Result<(), String> {
     let text = |error: redb::Error| error.to_string();
     begin_v1_migration(db).map_err(text)?;
-    let order = list_unmigrated(db).map_err(text)??;
+    let order = list_unmigrated_envelopes(db).map_err(text)??;
     if !order.is_empty() {
         tracing::info!(
             envelopes = order.len(),
@@ -457,7 +457,7 @@ fn begin_v1_migration(db: &Database) -> Result<(), redb::Error> {
 type UnmigratedEnvelopes = Result<Vec<(i64, EnvelopeId)>, String>;
 
 /// Lists the envelopes that still have to be migrated from the version 1 table, oldest first.
-fn list_unmigrated(db: &Database) -> Result<UnmigratedEnvelopes, redb::Error> {
+fn list_unmigrated_envelopes(db: &Database) -> Result<UnmigratedEnvelopes, redb::Error> {
     let read = db.begin_read()?;
     let Some(table) = missing_table_as_none(read.open_table(V1_MIGRATING))? else {
         return Ok(Ok(Vec::new()));
@@ -465,7 +465,7 @@ fn list_unmigrated(db: &Database) -> Result<UnmigratedEnvelopes, redb::Error> {
     let mut order = Vec::new();
     for entry in table.iter()? {
         let (key, json) = entry?;
-        match parse_envelope_head(EnvelopeId(*key.value()), json.value()) {
+        match parse_envelope_summary(EnvelopeId(*key.value()), json.value()) {
             Ok(head) => order.push((head.at_ms, head.id)),
             Err(error) => return Ok(Err(error)),
         }
@@ -474,7 +474,7 @@ fn list_unmigrated(db: &Database) -> Result<UnmigratedEnvelopes, redb::Error> {
     Ok(Ok(order))
 }
 
-fn parse_envelope_head(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeSummary, String> {
+fn parse_envelope_summary(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeSummary, String> {
     match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.head) {
         Ok(head) if head.id == id => Ok(head),
         Ok(head) => {
@@ -493,7 +493,8 @@ fn migrate_envelope_batch(
     let write = begin_durable_write(db)?;
     let (mut moved, mut bytes, now_ms) = (0, 0, clock::now_ms());
     {
-        let (mut from, mut to) = (write.open_table(V1_MIGRATING)?, LogTables::open(&write)?);
+        let (mut from, mut to) =
+            (write.open_table(V1_MIGRATING)?, EnvelopeLogTables::open(&write)?);
         for (_, id) in order.iter().take(BATCH_MAX) {
             if bytes > BATCH_BYTES_MAX {
                 break;
@@ -503,8 +504,8 @@ fn migrate_envelope_batch(
                 continue;
             };
             bytes += json.len();
-            match parse_envelope_head(*id, &json)
-                .and_then(|head| Ok((head, transparency_log_entry(&json)?)))
+            match parse_envelope_summary(*id, &json)
+                .and_then(|head| Ok((head, transparency_log_entry_hash(&json)?)))
             {
                 Ok((head, entry)) => {
                     _ = to.append(&head, &entry, &json, None, head.at_ms.min(now_ms))?
@@ -517,7 +518,7 @@ fn migrate_envelope_batch(
     Ok(Ok(moved))
 }
 
-fn transparency_log_entry(json: &[u8]) -> Result<Hash, String> {
+fn transparency_log_entry_hash(json: &[u8]) -> Result<Hash, String> {
     let sealed = SealedEnvelope::from_trusted_bytes(json)?;
     envelope_entry_hash(&sealed.to_value()).map_err(|error| error.to_string())
 }
@@ -540,7 +541,7 @@ pub(super) fn backfill_transparency_log(db: &Database) -> Result<(), String> {
 fn backfill_transparency_log_batch(db: &Database) -> Result<Result<bool, String>, redb::Error> {
     let write = begin_durable_write(db)?;
     {
-        let mut log = LogTables::open(&write)?;
+        let mut log = EnvelopeLogTables::open(&write)?;
         let first = log.tree.size()?;
         let end = log.envelope_count()?;
         if first >= end {
@@ -550,8 +551,8 @@ fn backfill_transparency_log_batch(db: &Database) -> Result<Result<bool, String>
         for number in (first..end).take(BACKFILL_BATCH_MAX) {
             let entry = match log.envelopes.get(number)? {
                 None => Ok(UNKNOWN_ENTRY),
-                Some(packed) => decode_entry(packed.value())?
-                    .map_or(Ok(UNKNOWN_ENTRY), |json| transparency_log_entry(&json)),
+                Some(packed) => decode_envelope_row_json(packed.value())?
+                    .map_or(Ok(UNKNOWN_ENTRY), |json| transparency_log_entry_hash(&json)),
             };
             match entry {
                 Ok(entry) => log.tree.append_leaf(number, &entry)?,
@@ -579,7 +580,9 @@ mod tests {
         getrandom::fill(&mut noise).unwrap();
         for json in [DICTIONARY, &noise, b"", &noise[..70], &DICTIONARY.repeat(100), DICTIONARY] {
             assert_eq!(
-                decode_entry(&encode_entry(5, json).unwrap()).unwrap().unwrap_or_default(),
+                decode_envelope_row_json(&encode_envelope_row(5, json).unwrap())
+                    .unwrap()
+                    .unwrap_or_default(),
                 json
             );
         }
@@ -593,6 +596,6 @@ mod tests {
         encoder.write_all(DICTIONARY).and_then(|()| encoder.flush()).unwrap();
         *encoder.get_mut() = vec![0; TIME_BYTES];
         encoder.write_all(&json).unwrap();
-        assert_eq!(decode_entry(&encoder.finish().unwrap()).unwrap().unwrap(), json);
+        assert_eq!(decode_envelope_row_json(&encoder.finish().unwrap()).unwrap().unwrap(), json);
     }
 }

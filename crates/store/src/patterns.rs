@@ -36,7 +36,7 @@ const REVISION: &str = "revision";
 
 /// Revision and consistency of the pattern tables, as found when loading them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PatternLoadStatus {
+pub struct PatternTablesStatus {
     /// Revision number of the last stored batch of pattern changes.
     pub revision: u64,
     /// Whether the tables are consistent: no incomplete patterns and no orphaned rows.
@@ -118,7 +118,7 @@ impl Store {
         &self,
         batch: PatternWriteBatch,
     ) -> Result<PatternWriteOutcome, StoreError> {
-        match self.submit(WriteOp::Patterns(batch)).await? {
+        match self.submit_write_and_wait(WriteOp::Patterns(batch)).await? {
             WriteOpResult::Patterns(written) => Ok(written),
             _ => Err(StoreError::Closed),
         }
@@ -130,7 +130,7 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn repair_patterns(&self) -> Result<PatternRepairCounts, StoreError> {
-        match self.submit(WriteOp::RepairPatterns).await? {
+        match self.submit_write_and_wait(WriteOp::RepairPatterns).await? {
             WriteOpResult::Repaired(mended) => Ok(mended),
             _ => Err(StoreError::Closed),
         }
@@ -143,11 +143,11 @@ impl Store {
     pub fn load_patterns(
         &self,
         mut on_pattern: impl FnMut(Pattern, &[f32]) -> Result<(), String>,
-    ) -> Result<PatternLoadStatus, StoreError> {
+    ) -> Result<PatternTablesStatus, StoreError> {
         let loaded = self.read(|begun| {
             let revision = read_pattern_table_revision(begun)?;
             let Some(patterns) = missing_table_as_none(begun.open_table(PATTERNS))? else {
-                return Ok(Ok(PatternLoadStatus { revision, is_consistent: true }));
+                return Ok(Ok(PatternTablesStatus { revision, is_consistent: true }));
             };
             let (vectors, texts) = (begun.open_table(VECTORS)?, begun.open_table(TEXTS)?);
             let (order, count) = (begun.open_table(ORDER)?, patterns.len()?);
@@ -172,7 +172,7 @@ impl Store {
                     return Ok(Err(StoreError::Read(error)));
                 }
             }
-            Ok(Ok(PatternLoadStatus { revision, is_consistent: is_whole }))
+            Ok(Ok(PatternTablesStatus { revision, is_consistent: is_whole }))
         });
         loaded?
     }

@@ -16,7 +16,7 @@ const PREFERENCES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("pref
 
 /// Choice made by a person or program, queued for the writer thread to add to their preferences.
 #[derive(Debug)]
-pub(super) struct QueuedObservation {
+pub(super) struct QueuedPreferenceChoice {
     subject: PreferenceSubjectId,
     choice: ValidatedPreference,
     at_ms: i64,
@@ -47,13 +47,13 @@ impl Store {
         at_ms: i64,
         limits: PreferenceLimits,
     ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
-        let op = WriteOp::ObservePreference(Box::new(QueuedObservation {
+        let op = WriteOp::ObservePreference(Box::new(QueuedPreferenceChoice {
             subject,
             choice,
             at_ms,
             bounds: limits,
         }));
-        match self.submit(op).await? {
+        match self.submit_write_and_wait(op).await? {
             WriteOpResult::Preference(PreferenceWriteOutcome::Observed(observed)) => {
                 Ok(Ok(*observed))
             }
@@ -75,7 +75,7 @@ impl Store {
         subject: PreferenceSubjectId,
         selection: ForgetScope,
     ) -> Result<usize, StoreError> {
-        match self.submit(WriteOp::ForgetPreferences { subject, selection }).await? {
+        match self.submit_write_and_wait(WriteOp::ForgetPreferences { subject, selection }).await? {
             WriteOpResult::Preference(PreferenceWriteOutcome::Forgotten(count)) => Ok(count),
             WriteOpResult::Preference(PreferenceWriteOutcome::Damaged(reason)) => {
                 Err(corrupt_profile_error(&reason))
@@ -168,9 +168,9 @@ impl<'t> PreferenceTable<'t> {
 
     pub(super) fn record_choice(
         &mut self,
-        observation: &QueuedObservation,
+        observation: &QueuedPreferenceChoice,
     ) -> Result<PreferenceWriteOutcome, redb::Error> {
-        let QueuedObservation { subject, choice, at_ms, bounds } = observation;
+        let QueuedPreferenceChoice { subject, choice, at_ms, bounds } = observation;
         let known = self.get(subject)?;
         if known.is_none() && self.table.len()? >= bounds.subjects_max {
             return Ok(PreferenceWriteOutcome::Full(PreferenceLimitError::Subjects {

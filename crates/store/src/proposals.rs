@@ -2,7 +2,9 @@
 //! number commit in one transaction, so numbering has no gaps or duplicates, even across crashes.
 
 use bizra_domain::consensus::ConsensusDecisionCounts;
-use bizra_domain::federation::{ProposalId, ProposalLimits, ProposalPageRequest, RecordedProposal};
+use bizra_domain::federation::{
+    ProposalId, ProposalPageRequest, ProposalRetentionLimits, RecordedProposal,
+};
 use bizra_domain::gossip::FederationMode;
 use bizra_proof::json;
 use redb::{
@@ -14,18 +16,19 @@ use super::writer::{WriteOp, WriteOpResult};
 use super::{Store, StoreError, missing_table_as_none};
 
 type ProposalKey = &'static [u8; 32];
-type SourceKey = &'static [u8; 16];
+type SourceNodeIdKey = &'static [u8; 16];
 
 /// Table from proposal id to its sequence number, the node that it came from, and its serialized record.
-const PROPOSALS: TableDefinition<'_, ProposalKey, (u64, SourceKey, &[u8])> =
+const PROPOSALS: TableDefinition<'_, ProposalKey, (u64, SourceNodeIdKey, &[u8])> =
     TableDefinition::new("proposals");
 /// Sequence number to proposal id, in arrival order.
 const ORDER: TableDefinition<'_, u64, ProposalKey> = TableDefinition::new("proposal_order");
 /// Index from source node and sequence number to proposal id.
-const SOURCES: TableDefinition<'_, (SourceKey, u64), ProposalKey> =
+const SOURCES: TableDefinition<'_, (SourceNodeIdKey, u64), ProposalKey> =
     TableDefinition::new("proposal_sources");
 /// Table of the number of stored proposals per source node.
-const COUNTS: TableDefinition<'_, SourceKey, u64> = TableDefinition::new("proposal_source_counts");
+const COUNTS: TableDefinition<'_, SourceNodeIdKey, u64> =
+    TableDefinition::new("proposal_source_counts");
 /// Table from the id of each pattern with a committed proposal to the height (number) of its latest decision.
 const PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
 /// Table of two counters: the height (number) of the latest local decision, and the latest proposal sequence number.
@@ -73,7 +76,7 @@ impl EncodedProposalRecord {
             source: *record.proposal.source_node_id().as_bytes(),
             pattern: record.proposal.pattern_id().to_owned(),
             height: record.commit_height(),
-            is_federated: record.mode() == FederationMode::Federated,
+            is_federated: record.federation_mode() == FederationMode::Federated,
             json,
         })
     }
@@ -88,10 +91,10 @@ impl Store {
     pub async fn save_proposal(
         &self,
         record: &RecordedProposal,
-        bounds: ProposalLimits,
+        bounds: ProposalRetentionLimits,
     ) -> Result<SaveProposalOutcome, StoreError> {
         let op = WriteOp::SaveProposal { row: EncodedProposalRecord::from_record(record)?, bounds };
-        match self.submit(op).await? {
+        match self.submit_write_and_wait(op).await? {
             WriteOpResult::Proposal(ProposalInsertResult::New) => Ok(SaveProposalOutcome::New),
             WriteOpResult::Proposal(ProposalInsertResult::Existing(json)) => {
                 Ok(SaveProposalOutcome::Existing(Box::new(decode_record(&json)?)))
@@ -188,14 +191,14 @@ fn read_proposal_page_json(
 }
 
 /// Stored proposal row: sequence number, id of the source node, and serialized record.
-type OrderedProposal = (u64, [u8; 16], Vec<u8>);
+type StoredProposalRow = (u64, [u8; 16], Vec<u8>);
 
 /// Proposal tables, open for writing.
 pub(super) struct ProposalTables<'t> {
-    proposals: redb::Table<'t, ProposalKey, (u64, SourceKey, &'static [u8])>,
+    proposals: redb::Table<'t, ProposalKey, (u64, SourceNodeIdKey, &'static [u8])>,
     order: redb::Table<'t, u64, ProposalKey>,
-    sources: redb::Table<'t, (SourceKey, u64), ProposalKey>,
-    counts: redb::Table<'t, SourceKey, u64>,
+    sources: redb::Table<'t, (SourceNodeIdKey, u64), ProposalKey>,
+    counts: redb::Table<'t, SourceNodeIdKey, u64>,
     patterns: redb::Table<'t, &'static str, u64>,
     chain: redb::Table<'t, &'static str, u64>,
 }
@@ -216,12 +219,13 @@ impl<'t> ProposalTables<'t> {
     pub(super) fn insert(
         &mut self,
         row: &EncodedProposalRecord,
-        limits: ProposalLimits,
+        limits: ProposalRetentionLimits,
     ) -> Result<ProposalInsertResult, redb::Error> {
         if let Some((_, _, json)) = self.get(row.id)? {
             // A federation's decision replaces a local one.
             if !row.is_federated
-                || decode_record(&json).is_ok_and(|it| it.mode() == FederationMode::Federated)
+                || decode_record(&json)
+                    .is_ok_and(|it| it.federation_mode() == FederationMode::Federated)
             {
                 return Ok(ProposalInsertResult::Existing(json));
             }
@@ -253,7 +257,7 @@ impl<'t> ProposalTables<'t> {
         Ok(ProposalInsertResult::New)
     }
 
-    fn get(&self, id: ProposalId) -> Result<Option<OrderedProposal>, redb::Error> {
+    fn get(&self, id: ProposalId) -> Result<Option<StoredProposalRow>, redb::Error> {
         Ok(self.proposals.get(&id.0)?.map(|found| {
             let (number, source, json) = found.value();
             (number, *source, json.to_vec())

@@ -57,7 +57,7 @@ impl Store {
             return Ok(());
         }
         let punishment = ReputationPenaltyBatch { sender, penalties, terms: settings, now_ms };
-        self.submit(WriteOp::Penalize(punishment)).await.map(|_| ())
+        self.submit_write_and_wait(WriteOp::Penalize(punishment)).await.map(|_| ())
     }
 
     /// Resets a sender to full reputation. Returns once the write is durable.
@@ -65,7 +65,7 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn reset_reputation(&self, sender: SenderKey) -> Result<(), StoreError> {
-        self.submit(WriteOp::ResetReputation(sender)).await.map(|_| ())
+        self.submit_write_and_wait(WriteOp::ResetReputation(sender)).await.map(|_| ())
     }
 }
 

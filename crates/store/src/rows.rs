@@ -132,7 +132,7 @@ impl Store {
         if batch.0.is_empty() {
             return Ok(());
         }
-        self.submit(WriteOp::Rows(batch)).await.map(drop)
+        self.submit_write_and_wait(WriteOp::Rows(batch)).await.map(drop)
     }
 
     /// Looks up a row. Blocks on disk I/O.

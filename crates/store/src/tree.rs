@@ -73,7 +73,7 @@ fn read_tile_hashes(
     Ok(hashes)
 }
 
-fn checkpoint(
+fn compute_log_checkpoint(
     read: &ReadTransaction,
     table: &impl ReadableTable<(u8, u64), &'static Hash>,
 ) -> Result<Checkpoint, redb::Error> {
@@ -90,7 +90,7 @@ impl Store {
     /// As [`Store::list_envelopes`].
     pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {
         self.read_after_wal_applied(|read| match missing_table_as_none(read.open_table(TREE))? {
-            Some(table) => checkpoint(read, &table),
+            Some(table) => compute_log_checkpoint(read, &table),
             None => {
                 let Ok(root) =
                     MerkleTree::new(0, |_| Ok::<_, std::convert::Infallible>(vec![])).root();
@@ -186,7 +186,7 @@ impl Store {
             if table.get((0, index))?.is_none_or(|entry| *entry.value() == UNKNOWN_ENTRY) {
                 return Ok(None);
             }
-            let checkpoint = checkpoint(read, &table)?;
+            let checkpoint = compute_log_checkpoint(read, &table)?;
             let mut tree = MerkleTree::new(checkpoint.size, |tile| read_tile_hashes(&table, tile));
             Ok(Some((index, tree.inclusion_proof(index)?, checkpoint)))
         })

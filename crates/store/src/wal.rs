@@ -20,7 +20,7 @@ use bizra_proof::tlog::Hash;
 use redb::{ReadTransaction, WriteTransaction};
 
 use super::anchor::DurableEnvelopeCount;
-use super::log::{self, LogTables};
+use super::log::{self, EnvelopeLogTables};
 use super::{about, ledger};
 
 /// File name of the write-ahead log in the data directory.
@@ -77,12 +77,12 @@ pub(super) struct WalRecord {
     pub(super) head: EnvelopeSummary,
     pub(super) entry: Hash,
     pub(super) attribution: Option<AnswerAttribution>,
-    /// Timestamp and compressed envelope JSON, from [`log::encode_entry`].
+    /// Timestamp and compressed envelope JSON, from [`log::encode_envelope_row`].
     pub(super) packed: Vec<u8>,
 }
 
 impl WalRecord {
-    pub(super) fn owner(&self) -> Option<&str> {
+    pub(super) fn owner_account(&self) -> Option<&str> {
         self.attribution.as_ref()?.owner.as_deref()
     }
 
@@ -174,7 +174,7 @@ pub(super) fn apply_records_to_tables(
     if records.is_empty() {
         return Ok(());
     }
-    let mut log = LogTables::open(write)?;
+    let mut log = EnvelopeLogTables::open(write)?;
     let size = log.envelope_count()?;
     let records = &records[records.partition_point(|it| it.number < size)..];
     log.append_encoded(

@@ -11,12 +11,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use bizra_domain::federation::ProposalLimits;
+use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_domain::ledger::{AnswerAttribution, LedgerEntry};
 use bizra_domain::preference::{ForgetScope, PreferenceSubjectId};
 use bizra_gates::trust::SenderKey;
 use bizra_proof::envelope::log::ErasureSelection;
-use bizra_proof::envelope::{EnvelopeRetentionClock, EnvelopeSummary, LogRetention};
+use bizra_proof::envelope::{EnvelopeRetentionClock, EnvelopeRetentionPolicy, EnvelopeSummary};
 use bizra_proof::id::NodeId;
 use bizra_proof::replay::Nonce;
 use bizra_proof::tlog::Hash;
@@ -26,9 +26,9 @@ use tracing::{error, info, warn};
 
 use super::about::MetadataTable;
 use super::anchor::{self, DurableEnvelopeCount};
-use super::log::LogTables;
+use super::log::EnvelopeLogTables;
 use super::patterns::{PatternRepairCounts, PatternTables, PatternWriteBatch, PatternWriteOutcome};
-use super::preferences::{PreferenceTable, PreferenceWriteOutcome, QueuedObservation};
+use super::preferences::{PreferenceTable, PreferenceWriteOutcome, QueuedPreferenceChoice};
 use super::proposals::{EncodedProposalRecord, ProposalInsertResult, ProposalTables};
 use super::replay::ReplayProtectionTables;
 use super::reputations::{self, ReputationPenaltyBatch};
@@ -71,9 +71,9 @@ pub(super) enum WriteOp {
     ResetReputation(SenderKey),
     SaveProposal {
         row: EncodedProposalRecord,
-        bounds: ProposalLimits,
+        bounds: ProposalRetentionLimits,
     },
-    ObservePreference(Box<QueuedObservation>),
+    ObservePreference(Box<QueuedPreferenceChoice>),
     ForgetPreferences {
         subject: PreferenceSubjectId,
         selection: ForgetScope,
@@ -178,7 +178,7 @@ impl StoreWriter {
         let log_clock = (EnvelopeRetentionClock::resume_from(newest_ms), now);
         let header = (backend.file)().ok().map(|file| file.header);
         let anchor = backend.data_dir.as_deref().and_then(|dir| {
-            anchor::open_log_size_marker(dir)
+            anchor::open_envelope_count_file(dir)
                 .inspect_err(|error| warn!(%error, "failed to open {} for writing", anchor::FILE))
                 .ok()
         });
@@ -389,7 +389,7 @@ impl StoreWriter {
             (self.advance_retention_clock(), Vec::new(), Vec::new());
         for (number, (head, entry, json, attribution)) in (first..).zip(appends) {
             let (attribution, packed) =
-                (attribution.as_deref().cloned(), log::encode_entry(now_ms, json).ok()?);
+                (attribution.as_deref().cloned(), log::encode_envelope_row(now_ms, json).ok()?);
             let record = WalRecord { number, head: *head, entry: *entry, attribution, packed };
             record.encode(&name, &mut bytes);
             records.push(record);
@@ -622,7 +622,7 @@ fn run_transaction<'a>(
     db: &Database,
     unapplied: &[WalRecord],
     ops: impl Iterator<Item = &'a WriteOp>,
-    retention: Option<LogRetention>,
+    retention: Option<EnvelopeRetentionPolicy>,
     now_ms: i64,
 ) -> Result<Vec<WriteOpResult>, redb::Error> {
     let write = begin_durable_write(db)?;
@@ -635,7 +635,7 @@ fn run_transaction<'a>(
         let (mut closed, mut debits) = (None, Vec::new());
         if !unapplied.is_empty() {
             // The log has grown; open it so that it is pruned below.
-            get_or_open_table(&mut log, || LogTables::open(&write))?;
+            get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
         }
         for op in ops {
             outcomes.push(match op {
@@ -644,7 +644,7 @@ fn run_transaction<'a>(
                     WriteOpResult::Flushed
                 }
                 WriteOp::Append { head, entry, json, attribution } => {
-                    let log = get_or_open_table(&mut log, || LogTables::open(&write))?;
+                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
                     let appended = log.append(head, entry, json, attribution.as_deref(), now_ms)?;
                     debits.extend(
                         attribution
@@ -655,7 +655,8 @@ fn run_transaction<'a>(
                     WriteOpResult::Appended(appended)
                 }
                 WriteOp::Erase(erasure) => WriteOpResult::Erased(
-                    get_or_open_table(&mut log, || LogTables::open(&write))?.erase(erasure)?,
+                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?
+                        .erase(erasure)?,
                 ),
                 WriteOp::RecordNonce { nonce, content_hash, expires_ms, closed_until_ms } => {
                     closed = closed.max(Some(*closed_until_ms));
@@ -715,7 +716,7 @@ fn run_transaction<'a>(
                     WriteOpResult::Flushed
                 }
                 WriteOp::PruneLog => {
-                    get_or_open_table(&mut log, || LogTables::open(&write))?;
+                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::Federation(state) => {

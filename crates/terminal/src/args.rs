@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bizra_config::{ConfigFlags, LogFormat, parse_host};
+use bizra_config::{CliConfigOverrides, LogFormat, parse_host};
 use clap::{Parser, ValueEnum};
 
 const EXAMPLES: &str = "\
@@ -77,12 +77,12 @@ impl NodeArgs {
     }
 
     /// Returns the path from `--config` and the configuration overrides.
-    pub fn into_parts(self) -> (Option<PathBuf>, ConfigFlags) {
+    pub fn into_parts(self) -> (Option<PathBuf>, CliConfigOverrides) {
         let log_format = self.log_format.map(|format| match format {
             LogFormatArg::Text => LogFormat::Text,
             LogFormatArg::Json => LogFormat::Json,
         });
-        let flags = ConfigFlags {
+        let flags = CliConfigOverrides {
             host: self.host,
             port: self.port,
             tls_cert: self.tls_cert,
@@ -99,7 +99,7 @@ impl NodeArgs {
 
 /// Returns the environment variables as strings. Skips names that are not UTF-8. Invalid UTF-8 in a value becomes
 /// U+FFFD, which configuration loading rejects.
-pub fn environment() -> impl Iterator<Item = (String, String)> {
+pub fn env_vars_lossy() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().filter_map(|(name, value)| {
         Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
     })
@@ -135,7 +135,7 @@ mod tests {
 
     use super::*;
 
-    fn parse(args: &[&str]) -> Result<(Option<PathBuf>, ConfigFlags), clap::Error> {
+    fn parse(args: &[&str]) -> Result<(Option<PathBuf>, CliConfigOverrides), clap::Error> {
         NodeArgs::try_parse_from([&["bizra-api"], args].concat()).map(NodeArgs::into_parts)
     }
 
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn no_flags_give_no_overrides() {
-        assert_eq!(parse(&[]).unwrap(), (None, ConfigFlags::default()));
+        assert_eq!(parse(&[]).unwrap(), (None, CliConfigOverrides::default()));
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
         ])
         .unwrap();
         assert_eq!(config, Some("/c.toml".into()));
-        let expected = ConfigFlags {
+        let expected = CliConfigOverrides {
             host: Some("127.0.0.1".parse().unwrap()),
             port: Some(0),
             tls_cert: Some("/c.pem".into()),

@@ -160,7 +160,7 @@ impl CliError {
 
     /// Returns the message for a terminal, with control characters escaped.
     pub fn to_text(&self) -> String {
-        printable::escape_text(&self.to_string())
+        printable::escape_multiline_text(&self.to_string())
     }
 
     /// Returns the error as JSON: the node's own error body, or an object with `error` and `code`.

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::models::download::pull;
-use bizra_backends::models::engine::{AvailableEngineInfo, install};
+use bizra_backends::models::engine::{AvailableEngineInfo, install_llama_cpp};
 use bizra_backends::models::hub::HubClient;
 use bizra_backends::models::inspect::inspect_model_header;
 use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{InstalledModel, ModelStore, ModelStoreError, load_catalogue};
-use bizra_config::{Config, Engine};
+use bizra_config::{Config, EngineSelection};
 use bizra_domain::engine_build::LlamaCppBuild;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
@@ -66,7 +66,7 @@ pub fn download_model_if_missing(config: &mut Config, assume_yes: bool) -> Resul
     let (is_quiet, mut errors) = (!std::io::stderr().is_terminal(), std::io::stderr());
     if let Some(name) = configured_model_name(config) {
         let store = ModelStore::from_config(config);
-        let installed = match find_installed(&store, name)? {
+        let installed = match find_intact_installed_model(&store, name)? {
             Some(installed) => installed,
             None => runtime()?.block_on(async {
                 let catalogue = load_catalogue(config.inference.models.catalogue.as_deref())?;
@@ -105,7 +105,7 @@ pub async fn offer_llama_cpp_install(
     stderr: &mut dyn Write,
 ) -> Result<(), CliError> {
     let edge = &config.inference.edge;
-    let is_absent = edge.engine == Engine::Auto
+    let is_absent = edge.engine == EngineSelection::Auto
         && LlamaServerSettings::from_config(edge, &config.node.data_dir).is_none();
     let Some(reason) =
         is_absent.then(|| inspect_model_header(path, false).ok()?.needs_server).flatten()
@@ -114,7 +114,7 @@ pub async fn offer_llama_cpp_install(
     };
     let told = format!("This model needs llama.cpp. In the built-in engine, {reason}.");
     match if assume_yes { Some(true) } else { confirm(&format!("{told}\nInstall it now?"))? } {
-        Some(true) => _ = install_engine(config, None, is_quiet, stderr).await?,
+        Some(true) => _ = install_llama_cpp_with_progress(config, None, is_quiet, stderr).await?,
         None if is_quiet => warn!("{told} Install it with: bizra engine install"),
         None | Some(false) => writeln!(stderr, "{told} Install it with: bizra engine install")?,
     }
@@ -125,7 +125,7 @@ pub async fn offer_llama_cpp_install(
 ///
 /// # Errors
 /// When no build can be installed.
-pub async fn install_engine(
+pub async fn install_llama_cpp_with_progress(
     config: &Config,
     build: Option<LlamaCppBuild>,
     is_quiet: bool,
@@ -133,15 +133,21 @@ pub async fn install_engine(
 ) -> Result<AvailableEngineInfo, CliError> {
     let (news, latest) = watch::channel(PullProgress::new(PullStage::Waiting, 0, 0));
     let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
-    with_progress("llama.cpp", is_quiet, errors, latest, Box::pin(install(config, build, tell)))
-        .await
+    with_progress(
+        "llama.cpp",
+        is_quiet,
+        errors,
+        latest,
+        Box::pin(install_llama_cpp(config, build, tell)),
+    )
+    .await
 }
 
 /// Returns the path of the model named in `inference.edge.model`, if it is installed.
 pub fn installed_model_path(config: &Config) -> Option<PathBuf> {
     let name = configured_model_name(config)?;
     let store = ModelStore::from_config(config);
-    find_installed(&store, name).ok().flatten().map(|installed| installed.path)
+    find_intact_installed_model(&store, name).ok().flatten().map(|installed| installed.path)
 }
 
 /// Returns `inference.edge.model` if it is a model name rather than a path. The engine reports invalid paths.
@@ -154,7 +160,7 @@ fn configured_model_name(config: &Config) -> Option<&str> {
 }
 
 /// Finds an installed model by name or alias. A damaged model counts as absent, so that it is pulled again.
-fn find_installed(
+fn find_intact_installed_model(
     store: &ModelStore,
     name: &str,
 ) -> Result<Option<InstalledModel>, ModelStoreError> {
@@ -194,9 +200,9 @@ fn resolve_pullable_model(
         [entry.name.as_str()].into_iter().chain(file).any(|it| is_same_model(it, name))
     });
     let other = || {
-        ModelName::parse(name)
-            .ok()
-            .filter(|it| it.hub_reference().is_some() || store.find_cached(it).is_some())
+        ModelName::parse(name).ok().filter(|it| {
+            it.hub_reference().is_some() || store.find_in_external_caches(it).is_some()
+        })
     };
     entry.map(|it| it.name.clone()).or_else(other)
 }

@@ -30,7 +30,7 @@ const DELETE: u8 = 0x7f;
 ///
 /// # Errors
 /// When the keystore cannot be inspected, or the input is not a valid passphrase.
-pub fn prompt_for_keystore(
+pub fn prompt_for_keystore_passphrase(
     node: &bizra_config::NodeConfig,
 ) -> Result<Option<Passphrase>, CliError> {
     if node.passphrase_file.is_some() || !std::io::stdin().is_terminal() {

@@ -11,14 +11,14 @@ pub fn escape_line(text: &str) -> String {
 }
 
 /// Escapes multi-line text. Keeps newlines, tabs and zero-width joiners and spaces, which some scripts and emoji need.
-pub fn escape_text(text: &str) -> String {
+pub fn escape_multiline_text(text: &str) -> String {
     let is_plain = |c: char| matches!(c, '\n' | '\t') || !c.is_control();
     escape_except(text, |c| is_plain(c) && !is_bidi_or_separator(c))
 }
 
 /// Formats JSON with a trailing newline, pretty-printed if `is_pretty`. Control and bidirectional characters that JSON
 /// would leave raw become `\u` escapes, so the value is unchanged.
-pub fn format_json(value: &Value, is_pretty: bool) -> String {
+pub fn format_terminal_safe_json(value: &Value, is_pretty: bool) -> String {
     let plain = if is_pretty { format!("{value:#}\n") } else { format!("{value}\n") };
     let is_kept = |c: char| c == '\n' || (!c.is_control() && !is_bidi_or_separator(c));
     if plain.chars().all(is_kept) {
@@ -73,20 +73,22 @@ mod tests {
 
     #[test]
     fn no_terminal_control_character_is_left() {
-        for shown in
-            [escape_line(HOSTILE), escape_text(HOSTILE), format_json(&HOSTILE.into(), true)]
-        {
+        for shown in [
+            escape_line(HOSTILE),
+            escape_multiline_text(HOSTILE),
+            format_terminal_safe_json(&HOSTILE.into(), true),
+        ] {
             assert!(is_harmless(&shown), "{shown:?}");
         }
         assert_eq!(escape_line("a\nb\u{1b}\u{feff}"), "a\\nb\\u{1b}\\u{feff}");
-        assert_eq!(escape_text("a\n\tb\r"), "a\n\tb\\r");
+        assert_eq!(escape_multiline_text("a\n\tb\r"), "a\n\tb\\r");
     }
 
     #[test]
     fn escaped_json_parses_to_the_same_value() {
         for (value, is_wide) in [(HOSTILE, true), (HOSTILE, false), ("plain", true)] {
             let value = serde_json::json!({ "key": value });
-            let shown = format_json(&value, is_wide);
+            let shown = format_terminal_safe_json(&value, is_wide);
             assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), value);
             assert_eq!(shown.lines().count(), if is_wide { 3 } else { 1 });
         }
@@ -95,7 +97,7 @@ mod tests {
     #[test]
     fn scripts_that_need_joiners_keep_them() {
         let joined = "\u{645}\u{6cc}\u{200c}\u{62e} \u{1f469}\u{200d}\u{1f4bb}";
-        assert_eq!(escape_text(joined), joined);
+        assert_eq!(escape_multiline_text(joined), joined);
         assert_ne!(escape_line(joined), joined);
     }
 }

@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bizra_agents::place::{AgentRecord, AgentRegistry};
-use bizra_agents::turn::{AgentCompletion, AgentHost, HostFuture};
+use bizra_agents::turn::{AgentHost, HostFuture, ModelCompletionForAgent};
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
-use bizra_domain::pattern::{PatternDraft, PatternSource, PatternTags};
+use bizra_domain::pattern::{PatternDraft, PatternSubmitterName, PatternTags};
 use bizra_domain::rate::ClientIdentity;
 
 use super::{AgentRuntime, CALL_TIMEOUT, envelope_id_and_hash};
@@ -46,7 +46,7 @@ impl AgentHostFunctions {
         }
     }
 
-    fn directory_path(&self, name: &str) -> Result<PathBuf, String> {
+    fn configured_folder_path(&self, name: &str) -> Result<PathBuf, String> {
         let path = self.place.config.folders.get(name).cloned();
         path.ok_or_else(|| {
             format!("folder {name} is not configured on this node; see agents.folders")
@@ -55,7 +55,7 @@ impl AgentHostFunctions {
 }
 
 impl AgentHost for AgentHostFunctions {
-    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, AgentCompletion> {
+    fn generate(&self, prompt: String, max_tokens: u64) -> HostFuture<'_, ModelCompletionForAgent> {
         into_host_future(async move {
             let max_tokens = Some(i64::try_from(max_tokens)?);
             let raw = RawInferenceRequest {
@@ -80,7 +80,7 @@ impl AgentHost for AgentHostFunctions {
             let tokens =
                 answer.generated.prompt_tokens.saturating_add(answer.generated.completion_tokens)
                     as u64;
-            Ok(AgentCompletion {
+            Ok(ModelCompletionForAgent {
                 proof: envelope_id_and_hash(&answer.envelope),
                 text: answer.generated.text,
                 tokens,
@@ -90,7 +90,7 @@ impl AgentHost for AgentHostFunctions {
 
     fn learn_pattern(&self, text: String) -> HostFuture<'_, ()> {
         into_host_future(async move {
-            let source = PatternSource::new(&format!("agent:{}", self.record.id()))?;
+            let source = PatternSubmitterName::new(&format!("agent:{}", self.record.id()))?;
             let lesson = PatternDraft::new(&text, PatternTags::default(), source, None)?;
             let memory = &self.place.node.pattern_memory;
             memory.learn(Deadline::after(CALL_TIMEOUT), vec![lesson]).await??.pop().transpose()?;
@@ -126,14 +126,14 @@ impl AgentHost for AgentHostFunctions {
 
     fn list_files(&self, folder: String) -> HostFuture<'_, Vec<String>> {
         into_host_future(async move {
-            let folder = self.directory_path(&folder)?;
+            let folder = self.configured_folder_path(&folder)?;
             Ok(run_blocking(move || texts::list_files(&folder)).await?)
         })
     }
 
     fn read_file(&self, folder: String, path: String) -> HostFuture<'_, String> {
         into_host_future(async move {
-            let folder = self.directory_path(&folder)?;
+            let folder = self.configured_folder_path(&folder)?;
             Ok(run_blocking(move || texts::read_text_file(&folder, &path)).await?)
         })
     }

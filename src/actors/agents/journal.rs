@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
 use bizra_agents::place::{
-    AgentJournalChanges, AgentLimits, AgentRegistry, AgentReply, PersistedAgentEntry,
+    AgentHostingLimits, AgentRegistry, AgentReply, AgentWritesAndReplies, PersistedAgentEntry,
 };
 use bizra_config::AgentsConfig;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
@@ -28,7 +28,7 @@ struct CachedAgentRegistry {
 
 #[derive(Debug)]
 pub(super) struct AgentJournal {
-    rules: AgentLimits,
+    rules: AgentHostingLimits,
     store: Arc<Store>,
     loaded: Arc<Mutex<CachedAgentRegistry>>,
     changed: Notify,
@@ -44,7 +44,7 @@ fn map_store_error(error: &StoreError) -> AgentError {
 
 impl AgentJournal {
     pub(super) fn new(config: &AgentsConfig, store: Arc<Store>) -> Self {
-        let rules = AgentLimits {
+        let rules = AgentHostingLimits {
             agents_max: config.agents_max,
             visitors_max: config.visitors_max,
             visitors: config.visitors.clone(),
@@ -66,11 +66,11 @@ impl AgentJournal {
     /// Reloads the agent state from disk, once the last write from before the actor's restart has completed.
     pub(super) async fn reload_from_disk(&self) -> Result<(), AgentError> {
         let mut loaded = self.loaded.lock().await;
-        loaded.place = self.read_stored().await?;
+        loaded.place = self.load_registry_from_store().await?;
         Ok(())
     }
 
-    async fn read_stored(&self) -> Result<AgentRegistry, AgentError> {
+    async fn load_registry_from_store(&self) -> Result<AgentRegistry, AgentError> {
         let (store, mut place) = (Arc::clone(&self.store), AgentRegistry::new(self.rules.clone()));
         let rows = run_blocking(move || {
             store.rows_with_prefix::<(String, Option<PersistedAgentEntry>)>(
@@ -107,7 +107,7 @@ impl AgentJournal {
     pub(super) async fn apply_and_persist(
         self: &Arc<Self>,
         code: Option<&SandboxedComponent>,
-        transition: impl FnOnce(&AgentRegistry) -> Result<AgentJournalChanges, AgentError>,
+        transition: impl FnOnce(&AgentRegistry) -> Result<AgentWritesAndReplies, AgentError>,
     ) -> Result<(), AgentError> {
         let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
         if loaded.is_stale {
@@ -115,7 +115,10 @@ impl AgentJournal {
             let mut nothing = KeyValueWriteBatch::default();
             nothing.remove(KeyValueTable::Agents, "");
             self.store.write_rows(nothing).await.map_err(|error| map_store_error(&error))?;
-            *loaded = CachedAgentRegistry { place: self.read_stored().await?, is_stale: false };
+            *loaded = CachedAgentRegistry {
+                place: self.load_registry_from_store().await?,
+                is_stale: false,
+            };
         }
         let changes = transition(&loaded.place)?;
         if changes.rows.is_empty() {
@@ -137,9 +140,9 @@ impl AgentJournal {
 
     /// Retries the write until it succeeds, for results of work that must not be repeated. The store logs its own
     /// failures.
-    pub(super) async fn write_with_retry(
+    pub(super) async fn apply_and_persist_with_retry(
         self: &Arc<Self>,
-        transition: impl Fn(&AgentRegistry) -> AgentJournalChanges,
+        transition: impl Fn(&AgentRegistry) -> AgentWritesAndReplies,
     ) {
         while self.apply_and_persist(None, |place| Ok(transition(place))).await.is_err() {
             tokio::time::sleep(TICK).await;
@@ -157,10 +160,10 @@ impl AgentJournal {
 
 fn to_row_batch(
     registry: &AgentRegistry,
-    changes: &AgentJournalChanges,
+    changes: &AgentWritesAndReplies,
     code: Option<&SandboxedComponent>,
 ) -> KeyValueWriteBatch {
-    let (mut batch, none) = (KeyValueWriteBatch::default(), AgentJournalChanges::default());
+    let (mut batch, none) = (KeyValueWriteBatch::default(), AgentWritesAndReplies::default());
     for (key, row) in &changes.rows {
         match row {
             Some(row) => batch.put(KeyValueTable::Agents, key, &(key, row)),

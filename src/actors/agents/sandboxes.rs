@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bizra_agents::agent::AgentError;
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::place::COMPONENTS_MAX;
-use bizra_agents::turn::{check_imports, code_digest};
+use bizra_agents::turn::{check_imports, wasm_component_digest};
 use bizra_config::AgentsConfig;
 use bytes::Bytes;
 
@@ -33,7 +33,10 @@ pub(super) struct SandboxedComponent {
 
 impl SandboxedComponent {
     /// Checks that the component imports nothing beyond `grant`.
-    pub(super) fn check_grant(&self, grant: &AgentCapabilityGrant) -> Result<(), AgentError> {
+    pub(super) fn check_imports_are_granted(
+        &self,
+        grant: &AgentCapabilityGrant,
+    ) -> Result<(), AgentError> {
         check_imports(&self.imports, grant)
     }
 }
@@ -117,7 +120,7 @@ impl SandboxProcessCache {
         self: &Arc<Self>,
         bytes: Bytes,
     ) -> Result<Arc<SandboxedComponent>, AgentError> {
-        let (digest, bytes) = run_blocking(move || (code_digest(&bytes), bytes)).await;
+        let (digest, bytes) = run_blocking(move || (wasm_component_digest(&bytes), bytes)).await;
         if let Some(code) = self.find(&digest) {
             return Ok(code);
         }

@@ -13,7 +13,7 @@ use tracing::warn;
 use super::{AgentRuntime, NAME, envelope_id_and_hash};
 use crate::messages::agents::ToolResult;
 
-fn with_owner_prefix(owner: &str, tools: &[Tool]) -> Vec<Tool> {
+fn prefix_tool_names(owner: &str, tools: &[Tool]) -> Vec<Tool> {
     tools
         .iter()
         .map(|tool| Tool { name: format!("{owner}__{}", tool.name), ..tool.clone() })
@@ -24,7 +24,7 @@ impl AgentRuntime {
     pub(super) async fn tools(&self, owners: Option<&[String]>) -> Vec<Tool> {
         let of_agents = |place: &AgentRegistry| -> Vec<Tool> {
             let active = place.records().filter(|it| it.is_active());
-            active.flat_map(|it| with_owner_prefix(&it.agent.permit.name, &it.tools)).collect()
+            active.flat_map(|it| prefix_tool_names(&it.agent.permit.name, &it.tools)).collect()
         };
         let mut all = self.journal.with_registry(of_agents).await;
         let wanted: Vec<_> = self
@@ -35,7 +35,7 @@ impl AgentRuntime {
         let listed = join_all(wanted.iter().map(|(_, server)| server.tools())).await;
         for ((server, _), tools) in wanted.into_iter().zip(listed) {
             match tools {
-                Ok(tools) => all.extend(with_owner_prefix(server, &tools)),
+                Ok(tools) => all.extend(prefix_tool_names(server, &tools)),
                 Err(error) => {
                     warn!(actor = NAME, server, %error, "failed to list tools of MCP server")
                 }

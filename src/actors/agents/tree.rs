@@ -16,10 +16,10 @@ use crate::messages::supervisor::{
 
 /// Status of the active agents on this node, by id. The supervisor reads it without waiting for journal I/O.
 #[derive(Debug, Default)]
-pub(super) struct ActiveAgentStatuses(Mutex<BTreeMap<String, AgentTreeEntry>>);
+pub(super) struct ActiveAgentStatuses(Mutex<BTreeMap<String, AgentSupervisionStatus>>);
 
 #[derive(Debug)]
-struct AgentTreeEntry {
+struct AgentSupervisionStatus {
     name: ActorName,
     since: Instant,
     restarts: u64,
@@ -30,7 +30,7 @@ struct AgentTreeEntry {
     turn: Option<CancellationToken>,
 }
 
-impl AgentTreeEntry {
+impl AgentSupervisionStatus {
     fn new(record: &AgentRecord) -> Self {
         // A visitor cannot take the name of an agent of this node.
         let suffix =
@@ -55,7 +55,7 @@ impl AgentTreeEntry {
 }
 
 impl ActiveAgentStatuses {
-    fn lock_entries(&self) -> MutexGuard<'_, BTreeMap<String, AgentTreeEntry>> {
+    fn lock_entries(&self) -> MutexGuard<'_, BTreeMap<String, AgentSupervisionStatus>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -64,7 +64,7 @@ impl ActiveAgentStatuses {
         rows.retain(|id, _| registry.find(id).is_ok_and(|it| it.is_active()));
         for record in registry.records().filter(|it| it.is_active()) {
             rows.entry(record.id().to_owned())
-                .or_insert_with(|| AgentTreeEntry::new(record))
+                .or_insert_with(|| AgentSupervisionStatus::new(record))
                 .waiting = record.agent.inbox.len();
         }
     }
@@ -96,7 +96,7 @@ impl ActiveAgentStatuses {
 
 impl ChildProcesses for ActiveAgentStatuses {
     fn list(&self) -> Vec<ActorInfo> {
-        let describe = |row: &AgentTreeEntry| ActorInfo {
+        let describe = |row: &AgentSupervisionStatus| ActorInfo {
             name: row.name.clone(),
             state: ActorState::Running,
             incarnation: row.restarts + 1,

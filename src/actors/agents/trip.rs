@@ -9,9 +9,9 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::{Agent, AgentError};
 use bizra_agents::permit::{AgentPermit, is_valid_signature};
 use bizra_agents::place::{
-    AgentJournalChanges, AgentMigrationTarget, AgentRecord, AgentRegistry, HOME,
+    AgentMigrationTarget, AgentRecord, AgentRegistry, AgentWritesAndReplies, HOME,
 };
-use bizra_agents::turn::{CODE_BYTES_MAX, code_digest};
+use bizra_agents::turn::{CODE_BYTES_MAX, wasm_component_digest};
 use bizra_domain::gossip::roster::SignedPeerRecord;
 use bizra_p2p::{FrameStream, IncomingFrameStreams, P2pError, P2pNetwork};
 use bizra_proof::id::NodeId;
@@ -131,7 +131,7 @@ impl AgentRuntime {
                 .is_some_and(|view| view.roster.member(home).is_none())
     }
 
-    async fn send_request(
+    async fn send_migration_request(
         &self,
         peer_record: &SignedPeerRecord,
         request: MigrationRequest,
@@ -146,7 +146,7 @@ impl AgentRuntime {
     }
 
     /// Asks every member to kill an agent of this node, since it may have migrated again from its first destination.
-    pub(super) async fn broadcast_kill(&self, id: &str) {
+    pub(super) async fn broadcast_agent_kill_request(&self, id: &str) {
         let Ok(own) = self.network().map(|it| it.peer_id()) else { return };
         let roster =
             self.node.membership.borrow().as_ref().map(|it| it.roster.clone()).unwrap_or_default();
@@ -155,7 +155,7 @@ impl AgentRuntime {
             told.push(async {
                 let answer = timeout(
                     KILL_TIMEOUT,
-                    self.send_request(&member.card, MigrationRequest::Kill(id.to_owned())),
+                    self.send_migration_request(&member.card, MigrationRequest::Kill(id.to_owned())),
                 )
                 .await;
                 if !matches!(answer, Ok(Ok((MigrationResponse::Gone, _)))) {
@@ -192,7 +192,7 @@ impl AgentRuntime {
                 Ok(Ok((card, mut frames))) => {
                     self.journal
                         .apply_and_persist(None, |place| {
-                            place.commit_migration(record, &card.peer_id)
+                            place.enter_migration_commit_phase(record, &card.peer_id)
                         })
                         .await?;
                     let decision = async {
@@ -217,7 +217,7 @@ impl AgentRuntime {
             }
         }
         self.journal
-            .write_with_retry(|place| place.abort_migration(record, &reason, now_ms()))
+            .apply_and_persist_with_retry(|place| place.abort_migration(record, &reason, now_ms()))
             .await;
         Ok(())
     }
@@ -235,7 +235,7 @@ impl AgentRuntime {
             name => card.name == name,
         })?;
         let (mut answer, mut frames) = self
-            .send_request(&card, MigrationRequest::Offer(Box::new(record.agent.clone())))
+            .send_migration_request(&card, MigrationRequest::Offer(Box::new(record.agent.clone())))
             .await?;
         if matches!(answer, MigrationResponse::NeedCode) {
             let code =
@@ -265,7 +265,7 @@ impl AgentRuntime {
         let card = self.find_unique_member(|card| card.peer_id == peer)?;
         let request =
             MigrationRequest::Ask(Box::new(record.agent.permit.clone()), record.agent.hop);
-        let (answer, _) = timeout(CALL_TIMEOUT, self.send_request(&card, request))
+        let (answer, _) = timeout(CALL_TIMEOUT, self.send_migration_request(&card, request))
             .await
             .map_err(unavailable_error)??;
         self.apply_migration_response(record, &card, answer).await
@@ -293,7 +293,9 @@ impl AgentRuntime {
             None => sleep(TICK).await,
         }
         self.journal
-            .apply_and_persist(None, |place| Ok(place.finish_migration(record, receipt, now_ms())))
+            .apply_and_persist(None, |place| {
+                Ok(place.apply_migration_decision(record, receipt, now_ms()))
+            })
             .await
     }
 }
@@ -305,7 +307,9 @@ impl AgentRuntime {
         loop {
             let network = self.network().ok();
             let serve = async {
-                if let Some(Ok(streams)) = network.as_ref().map(|it| it.accept(PROTOCOL)) {
+                if let Some(Ok(streams)) =
+                    network.as_ref().map(|it| it.accept_protocol_streams(PROTOCOL))
+                {
                     self.serve_migration_streams(streams).await;
                 }
                 // The previous incarnation may still have the protocol registered.
@@ -357,7 +361,7 @@ impl AgentRuntime {
                     {
                         place.kill(&id, now_ms())
                     }
-                    _ => Ok(AgentJournalChanges::default()),
+                    _ => Ok(AgentWritesAndReplies::default()),
                 };
                 self.journal.apply_and_persist(None, kill).await?;
                 MigrationResponse::Gone
@@ -440,7 +444,7 @@ impl AgentRuntime {
                     .await?
             }
         };
-        code.check_grant(&grant)
+        code.check_imports_are_granted(&grant)
             .map_err(|error| AgentError::Invalid(format!("{error} by agents.visitors")))?;
         Ok(Some(code))
     }
@@ -495,5 +499,5 @@ async fn fetch_agent_wasm_from_peer(
             "the digest of the received agent code does not match the permit signed at the agent's launch".into(),
         )
     };
-    (code_digest(&code) == digest).then_some(code).ok_or_else(other)
+    (wasm_component_digest(&code) == digest).then_some(code).ok_or_else(other)
 }

@@ -11,16 +11,16 @@ use std::time::{Duration, Instant};
 
 use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::edge::checker::AnswerChecker;
-use bizra_backends::models::tuning::SpeculativeDecodingModels;
-use bizra_config::{EdgeConfig, Engine};
+use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
+use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelFootprint, ModelInfo, Tier,
-    TimeoutStage,
+    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelInfo, ModelMemoryFootprint,
+    Tier, TimeoutStage,
 };
 use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
@@ -33,13 +33,13 @@ use tracing::{info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses};
 use crate::actors::backend::edge::cache::{
-    LoadedModel, ModelCache, ModelLoadStatus, SharedModelMetadata,
+    EdgeSettingsAndMetadataCache, LoadedModel, ModelCache, ModelLoadStatus,
 };
-use crate::actors::backend::edge::settings::{EdgeSettings, llama_server_for};
+use crate::actors::backend::edge::settings::{EdgeSettings, llama_settings_unless_built_in};
 use crate::actors::backend::partial::{HELD_TOKENS_MAX, PartialAnswer};
 use crate::actors::backend::{
-    AnswerInterruption, cannot_continue_error, run_generation_and_reply, send_started_chunk,
-    unsupported_request_error,
+    AnswerInterruption, continuation_unsupported_error, run_generation_and_reply,
+    send_started_chunk, unsupported_request_error,
 };
 use crate::messages::addr::Deadline;
 use crate::messages::backend::BackendMsg;
@@ -52,7 +52,7 @@ pub const NAME: &str = "edge";
 /// started again on demand.
 #[derive(Clone, Debug)]
 pub struct EdgeBackend {
-    files: Arc<SharedModelMetadata>,
+    files: Arc<EdgeSettingsAndMetadataCache>,
     events: Option<EventBus>,
 }
 
@@ -85,11 +85,13 @@ impl EdgeBackend {
         info!(actor = NAME, memory_bytes = ram_bytes, "model memory budget");
         let named =
             config.model.iter().chain(&config.models).cloned().map(ModelSource::Path).collect();
-        let catalogue = ModelScanner::new(named, data_dir.clone()).with_encoder(encoder_dir);
-        let tuning = data_dir.as_deref().map(SpeculativeDecodingModels::read).unwrap_or_default();
+        let catalogue =
+            ModelScanner::new(named, data_dir.clone()).with_embedding_model_dir(encoder_dir);
+        let tuning =
+            data_dir.as_deref().map(SpeculativeDecodingAllowlist::read).unwrap_or_default();
         let settings = EdgeSettings { config: config.clone(), ram_bytes, limits, tuning };
         Self {
-            files: Arc::new(SharedModelMetadata::new(catalogue, data_dir, settings)),
+            files: Arc::new(EdgeSettingsAndMetadataCache::new(catalogue, data_dir, settings)),
             events: None,
         }
     }
@@ -99,7 +101,7 @@ impl EdgeBackend {
     pub fn new(path: Option<&Path>, parallel: usize, limits: GenerateLimits) -> Self {
         let config = EdgeConfig {
             model: path.map(Path::to_owned),
-            engine: Engine::BuiltIn,
+            engine: EngineSelection::BuiltIn,
             memory_bytes: u64::MAX,
             parallel,
             ..EdgeConfig::default()
@@ -164,7 +166,7 @@ impl ModelCache {
         if !request.form.is_encoder_task() && !is_decision {
             request.sampling = request.sampling.with_engine_defaults();
         }
-        seen.role = self.select_engine_role(&seen, &request).await;
+        seen.role = self.select_engine_for_request(&seen, &request).await;
         check_capabilities(&request, &seen)?;
         // Encoders run in separate processes, and pattern memory must not wait behind a long generation.
         let places =
@@ -218,7 +220,7 @@ impl ModelCache {
             };
             if error == ServerError::Preempted {
                 info!(actor = NAME, model = seen.name, "KV cache is full; preempting a request");
-                if !partial.allow_resume_after_preemption() {
+                if !partial.record_preemption_and_check_limit() {
                     return Err(BackendError::Busy { backend: NAME.to_owned() });
                 }
                 continue;
@@ -265,13 +267,13 @@ impl ModelCache {
     }
 
     /// Checks an answer against the model that has `model_digest`, in a temporary engine process.
-    async fn check_claimed_answer(
+    async fn spot_check_claimed_answer(
         self: &Arc<Self>,
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         model: &str,
         model_digest: &str,
-    ) -> Result<AnswerEvidence, String> {
+    ) -> Result<ModelCheckEvidence, String> {
         let found = self.find_by_digest(model, model_digest).await;
         let ScannedModel { source, header, server, .. } =
             found.ok_or("this node does not have the model")?;
@@ -293,11 +295,12 @@ impl ModelCache {
             (has_server && supports_tools(&model), model.projector.is_some());
         let (peek, settings) = (model.header.clone().ok(), self.settings());
         let mut forms =
-            peek.as_ref().map(ModelHeaderInfo::supported_request_forms).unwrap_or_default();
+            peek.as_ref().map(ModelHeaderInfo::supported_request_kinds).unwrap_or_default();
         forms.retain(|form| has_server || *form != InferenceRequestKind::Decision);
-        let bytes = peek.as_ref().map_or(0, |peek| settings.loaded_bytes(&model, peek));
+        let bytes =
+            peek.as_ref().map_or(0, |peek| settings.loaded_model_memory_bytes(&model, peek));
         let left = if let ModelLoadStatus::Loaded(left) = load_status { left } else { None };
-        let footprint = ModelFootprint {
+        let footprint = ModelMemoryFootprint {
             file_bytes: model.stamp.map_or(bytes, |stamp| stamp.total_bytes()),
             bytes,
             gpu_bytes: settings.memory_budget(&model).bytes_on_gpu(bytes),
@@ -338,8 +341,8 @@ fn check_capabilities(
     scanned_model: &ScannedModel,
 ) -> Result<(), BackendError> {
     let may_call = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
-    let has_grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
-    let has_server = llama_server_for(scanned_model).is_some();
+    let has_grammar = matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
+    let has_server = llama_settings_unless_built_in(scanned_model).is_some();
 
     let is_foreign = scanned_model.header.as_ref().is_ok_and(|peek| peek.needs_server.is_some());
     let (field, reason) = if request.form == InferenceRequestKind::Decision && !has_server {
@@ -408,7 +411,7 @@ fn as_client_error(error: &ServerError) -> Option<BackendError> {
             let (status, reason) = (*status, reason.clone());
             Some(BackendError::Rejected { backend: NAME.to_owned(), status, reason })
         }
-        ServerError::CannotContinue(_) => Some(cannot_continue_error(error)),
+        ServerError::CannotContinue(_) => Some(continuation_unsupported_error(error)),
         _ => None,
     }
 }
@@ -442,7 +445,7 @@ impl Actor for EdgeBackend {
                 Some(listed.map(|(seen, at)| cache.model_info(seen, at)).collect())
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => {
-                let work = Arc::clone(&cache).hang_if_closed(async move {
+                let work = Arc::clone(&cache).await_then_hang_if_cache_closed(async move {
                     cache
                         .load_with_keep_alive(
                             cache.find_model_or_default(Some(&model)).await?,
@@ -454,12 +457,13 @@ impl Actor for EdgeBackend {
             }
             BackendMsg::Check { request, answer, model, model_digest, reply } => {
                 context.spawn_reply(reply, async move {
-                    cache.check_claimed_answer(&request, &answer, &model, &model_digest).await
+                    cache.spot_check_claimed_answer(&request, &answer, &model, &model_digest).await
                 });
             }
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let work = Arc::clone(&cache).generate(*request, pieces.clone(), until);
-                let (work, give_up) = (cache.hang_if_closed(Box::pin(work)), context.deadline());
+                let (work, give_up) =
+                    (cache.await_then_hang_if_cache_closed(Box::pin(work)), context.deadline());
                 context.spawn(run_generation_and_reply(NAME, reply, pieces, give_up, work));
             }
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bizra_backends::model_server::ServerStream;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::{
-    AnswerPrefix, ModelAndEngineId, RegeneratedTextMismatch, RepeatedTextFilter,
+    AlreadySentTextFilter, AnswerPrefix, ModelAndEngineId, RegeneratedTextMismatch,
 };
 use bizra_domain::inference::{
     AnswerChunk, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
@@ -44,8 +44,8 @@ pub(super) struct PartialAnswer<'r> {
     reasoning_blocks: Vec<serde_json::Value>,
     /// Number of already generated answer tokens that this attempt appends to its prompt, to resume the answer.
     prefilled: usize,
-    text_overlap: RepeatedTextFilter,
-    thoughts_overlap: RepeatedTextFilter,
+    text_overlap: AlreadySentTextFilter,
+    thoughts_overlap: AlreadySentTextFilter,
     prompt_tokens: Option<usize>,
     time_to_first_token: Option<Duration>,
     preemptions: u32,
@@ -73,8 +73,8 @@ impl<'r> PartialAnswer<'r> {
             held_max: held_chunks_max,
             reasoning_blocks: Vec::new(),
             prefilled: 0,
-            text_overlap: RepeatedTextFilter::default(),
-            thoughts_overlap: RepeatedTextFilter::default(),
+            text_overlap: AlreadySentTextFilter::default(),
+            thoughts_overlap: AlreadySentTextFilter::default(),
             prompt_tokens: None,
             time_to_first_token: None,
             preemptions: 0,
@@ -94,7 +94,7 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Counts a preemption and returns whether the answer may be resumed.
-    pub(super) fn allow_resume_after_preemption(&mut self) -> bool {
+    pub(super) fn record_preemption_and_check_limit(&mut self) -> bool {
         self.preemptions += 1;
         self.preemptions <= PREEMPTIONS_MAX
     }
@@ -125,7 +125,7 @@ impl<'r> PartialAnswer<'r> {
             return Err(cannot("the model digest differs from that of the interrupted answer"));
         }
         // Regenerate structured output that was not streamed: older engines restart the schema after a prefill.
-        let is_worth_keeping = self.pieces.is_some() || request.is_plain_text();
+        let is_worth_keeping = self.pieces.is_some() || request.expects_plain_text_output();
         let is_prefill = !self.sent.is_empty()
             && is_worth_keeping
             && !self.is_prefill_refused
@@ -151,12 +151,13 @@ impl<'r> PartialAnswer<'r> {
         // Some chat templates trim a prefill.
         let (prefill, whitespace) = text.split_at(text.trim_end().len());
         (self.text_overlap, self.thoughts_overlap) = match is_prefill {
-            true => {
-                (RepeatedTextFilter::drop_if_repeated(whitespace), RepeatedTextFilter::default())
-            }
+            true => (
+                AlreadySentTextFilter::drop_if_repeated(whitespace),
+                AlreadySentTextFilter::default(),
+            ),
             false => (
-                RepeatedTextFilter::require_repeat_of(text),
-                RepeatedTextFilter::require_repeat_of(thoughts),
+                AlreadySentTextFilter::require_repeat_of(text),
+                AlreadySentTextFilter::require_repeat_of(thoughts),
             ),
         };
         if self.sent.is_empty() {
@@ -213,12 +214,12 @@ impl<'r> PartialAnswer<'r> {
                 }
                 GenerationEvent::CallToken => None,
                 GenerationEvent::Thought(thought) => {
-                    let thought = self.thoughts_overlap.strip(thought)?;
+                    let thought = self.thoughts_overlap.strip_already_sent(thought)?;
                     (!thought.is_empty()).then_some(AnswerChunk::Reasoning(thought))
                 }
                 GenerationEvent::Text(text) => {
                     self.thoughts_overlap.finish()?;
-                    let text = self.text_overlap.strip(text)?;
+                    let text = self.text_overlap.strip_already_sent(text)?;
                     (!text.is_empty()).then_some(AnswerChunk::Text(text))
                 }
                 GenerationEvent::End(end) => {
@@ -273,7 +274,7 @@ impl<'r> PartialAnswer<'r> {
 
     fn build_stream_start_chunk(&self, model: &str) -> AnswerChunk {
         let prompt_tokens =
-            self.prompt_tokens.unwrap_or_else(|| estimate::prompt_tokens(self.request));
+            self.prompt_tokens.unwrap_or_else(|| estimate::estimate_prompt_tokens(self.request));
         AnswerChunk::Started { model: model.to_owned(), prompt_tokens }
     }
 

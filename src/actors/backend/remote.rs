@@ -14,7 +14,7 @@ use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::is_cloud_model;
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo, Tier,
     TimeoutStage,
@@ -29,8 +29,8 @@ use tracing::{info, warn};
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::actors::backend::partial::PartialAnswer;
 use crate::actors::backend::{
-    AnswerInterruption, cannot_continue_error, run_generation_and_reply, send_started_chunk,
-    unsupported_request_error,
+    AnswerInterruption, continuation_unsupported_error, run_generation_and_reply,
+    send_started_chunk, unsupported_request_error,
 };
 use crate::messages::addr::Deadline;
 use crate::messages::backend::BackendMsg;
@@ -293,7 +293,7 @@ impl RemoteBackend {
     }
 
     /// Returns the latest probe result, waiting for the first probe if needed.
-    async fn probe_result(&self) -> HealthProbeResult {
+    async fn latest_health_probe_result(&self) -> HealthProbeResult {
         let mut seen = self.last_probe.subscribe();
         // The sender is ours, so the channel does not close.
         let seen = seen.wait_for(|seen| seen.reachability != ServerReachability::Unknown).await;
@@ -368,7 +368,7 @@ impl RemoteBackend {
             return Err(unsupported_request_error(&model.name, request.form));
         }
         let of_prompt = request.logprobs.is_some_and(|wanted| wanted.has_prompt);
-        let grammar = matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
+        let grammar = matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
         if self.server.kind() == ServerKind::Anthropic
             && let Some(field) = anthropic::unsupported_parameter(request)
         {
@@ -439,11 +439,11 @@ impl RemoteBackend {
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
         let began = Instant::now();
-        let seen = self.probe_result().await;
+        let seen = self.latest_health_probe_result().await;
         let model = self.select_model(&request, &seen)?;
         self.check_capabilities(&request, model)?;
         let all = u32::try_from(self.concurrency_max()).unwrap_or(u32::MAX);
-        let is_fragile = request.is_streamed && !request.is_plain_text();
+        let is_fragile = request.is_streamed && !request.expects_plain_text_output();
         let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
         let place = self.slots.acquire_many(if is_alone { all } else { 1 }).await;
         let mut place = place.map_err(|_| BackendError::Cancelled)?;
@@ -471,7 +471,7 @@ impl RemoteBackend {
                 .await
             {
                 Err(AnswerInterruption::Server(ServerError::Preempted))
-                    if partial.allow_resume_after_preemption() =>
+                    if partial.record_preemption_and_check_limit() =>
                 {
                     self.has_overflowed.store(true, Ordering::Relaxed);
                     // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
@@ -546,7 +546,7 @@ impl RemoteBackend {
         name: &str,
         keep_alive: Option<KeepAlive>,
     ) -> Result<(), BackendError> {
-        let seen = self.probe_result().await;
+        let seen = self.latest_health_probe_result().await;
         let model = seen
             .models
             .iter()
@@ -585,7 +585,7 @@ impl RemoteBackend {
                 BackendError::RetryableStatus { backend, status, retry_after }
             }
             ServerError::Preempted => BackendError::Busy { backend },
-            ServerError::CannotContinue(_) => cannot_continue_error(&error),
+            ServerError::CannotContinue(_) => continuation_unsupported_error(&error),
             ServerError::Silent(_) => {
                 BackendError::Timeout { backend, stage: TimeoutStage::FirstToken }
             }
@@ -682,7 +682,7 @@ impl Actor for RemoteBackend {
         let backend = state.backend.clone();
         match message {
             BackendMsg::Models { reply } => context.spawn_reply(reply, async move {
-                let seen = backend.probe_result().await;
+                let seen = backend.latest_health_probe_result().await;
                 backend.model_infos(&seen)
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => context

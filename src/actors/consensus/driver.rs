@@ -51,7 +51,7 @@ pub(super) enum ConsensusDriverCommand {
 type SubmitReply = oneshot::Sender<Result<Option<ProposalObjection>, ConsensusError>>;
 
 #[derive(Debug)]
-struct PendingChainOperation {
+struct PendingTransactionSubmission {
     operation: TransactionPayload,
     reply: SubmitReply,
     objectors: BTreeSet<PublicKey>,
@@ -70,7 +70,7 @@ pub(super) struct ConsensusDriver {
     wal_entries: usize,
     /// Operations waiting to be included in a block, bounded by the mailbox capacity. Only the first is proposed at a
     /// time.
-    submissions: VecDeque<PendingChainOperation>,
+    submissions: VecDeque<PendingTransactionSubmission>,
     /// Draft of the genesis document (initial validator set) that each member signed, until the federation is founded.
     drafts: BTreeMap<PublicKey, SignedGenesis>,
     /// Latest block height reported by each member, and when it was received.
@@ -123,7 +123,7 @@ impl ConsensusDriver {
                     driver.links.apply_membership_change(&driver.actor, &view, &arrived);
                     let mut view = view;
                     view.network = None;
-                    driver.on_view_change(view).await?;
+                    driver.on_membership_change(view).await?;
                 }
                 _ = beats.tick(), if driver.persisted.genesis.is_some() => driver.heartbeat().await?,
                 Some(order) = command_receiver.recv() => driver.handle_command(order).await?,
@@ -147,7 +147,7 @@ impl ConsensusDriver {
         Some(self.persisted.state.as_ref()?.federation)
     }
 
-    fn own_key(&self) -> Option<PublicKey> {
+    fn own_public_key(&self) -> Option<PublicKey> {
         Some(*self.view.as_ref()?.key.public_key())
     }
 
@@ -161,20 +161,23 @@ impl ConsensusDriver {
         }
     }
 
-    async fn persist(&self, mut batch: KeyValueWriteBatch) -> Result<(), ActorError> {
-        batch.put_chain(&self.persisted);
+    async fn persist_with_consensus_state(
+        &self,
+        mut batch: KeyValueWriteBatch,
+    ) -> Result<(), ActorError> {
+        batch.put_consensus_state(&self.persisted);
         Ok(self.actor.store.write_rows(batch).await?)
     }
 
-    async fn on_view_change(&mut self, view: MembershipSnapshot) -> Result<(), ActorError> {
+    async fn on_membership_change(&mut self, view: MembershipSnapshot) -> Result<(), ActorError> {
         if view.term != self.persisted.term {
             // Keep the blocks and the guard file, in case the node rejoins that federation.
             self.persisted = PersistedChain { term: view.term, ..PersistedChain::default() };
             (self.replica, self.witnessing) = (None, witness::CheckpointCosigningState::default());
             self.submissions.clear();
             let mut batch = KeyValueWriteBatch::default();
-            batch.clear_wal();
-            self.persist(batch).await?;
+            batch.clear_consensus_wal();
+            self.persist_with_consensus_state(batch).await?;
         }
         self.view = Some(view);
         let members = self.links.members();
@@ -249,7 +252,7 @@ impl ConsensusDriver {
     }
 
     fn submit(&mut self, operation: TransactionPayload, reply: SubmitReply) {
-        self.submissions.push_back(PendingChainOperation {
+        self.submissions.push_back(PendingTransactionSubmission {
             operation,
             reply,
             objectors: BTreeSet::new(),
@@ -280,7 +283,7 @@ impl ConsensusDriver {
             self.drafts.clear();
         }
         self.persisted.genesis = Some(merged);
-        self.persist(KeyValueWriteBatch::default()).await?;
+        self.persist_with_consensus_state(KeyValueWriteBatch::default()).await?;
         self.send_genesis(None);
         self.start_replica().await
     }
@@ -375,8 +378,8 @@ impl ConsensusDriver {
         let Some(replica) = &mut self.replica else { return Ok(false) };
         self.submissions.retain(|it| !it.reply.is_closed());
         match self.submissions.front().map(|first| &first.operation) {
-            wanted if wanted == replica.pending_operation() => return Ok(false),
-            None => replica.withdraw_pending_operation(),
+            wanted if wanted == replica.own_pending_payload() => return Ok(false),
+            None => replica.withdraw_own_transaction(),
             Some(wanted) => {
                 if let Err(error) = replica.submit(wanted.clone())
                     && let Some(first) = self.submissions.pop_front()
@@ -398,12 +401,12 @@ impl ConsensusDriver {
         let mut batch = KeyValueWriteBatch::default();
         if !blocks.is_empty() {
             blocks.iter().for_each(|block| batch.put_block(block));
-            batch.put_chain(&self.persisted);
-            batch.clear_wal();
+            batch.put_consensus_state(&self.persisted);
+            batch.clear_consensus_wal();
             self.wal_entries = 0;
         }
         if !wal.is_empty() {
-            batch.append_wal(self.wal_entries, &wal);
+            batch.append_consensus_wal(self.wal_entries, &wal);
             self.wal_entries += wal.len();
         }
         self.actor.store.write_rows(batch).await?;
@@ -422,8 +425,11 @@ impl ConsensusDriver {
         }
         // Send one page per member, however often it asked.
         for (to, first) in BTreeMap::from_iter(fetches) {
-            let page =
-                self.actor.store.run_blocking(move |store| store.blocks(federation, first)).await?;
+            let page = self
+                .actor
+                .store
+                .run_blocking(move |store| store.read_committed_block_page(federation, first))
+                .await?;
             self.send(Some(to), ChainMessage::Replica(Box::new(ReplicaMessage::Blocks(page))));
         }
         blocks.iter().for_each(|block| self.on_block_decided(block));
@@ -434,7 +440,8 @@ impl ConsensusDriver {
     }
 
     fn on_block_decided(&mut self, CommittedBlock { certificate, transactions }: &CommittedBlock) {
-        let (height, round, own) = (certificate.header.height, certificate.round, self.own_key());
+        let (height, round, own) =
+            (certificate.header.height, certificate.round, self.own_public_key());
         self.actor.meter.record_block_height(height);
         self.actor.events.publish(Event::Consensus(ConsensusEvent::Block { height, round }));
         let Some(done) = transactions.iter().find(|it| Some(it.author) == own) else { return };
@@ -468,7 +475,7 @@ impl ConsensusDriver {
             events.publish(Event::Consensus(ConsensusEvent::Equivocated { node_id, name }));
         }
         self.persisted.evidence.push(evidence);
-        self.persist(KeyValueWriteBatch::default()).await
+        self.persist_with_consensus_state(KeyValueWriteBatch::default()).await
     }
 }
 

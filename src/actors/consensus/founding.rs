@@ -24,7 +24,12 @@ fn conflict_error(reason: impl ToString) -> ConsensusError {
 
 impl ConsensusActor {
     pub(super) fn members_as_validators(&self) -> Vec<Validator> {
-        self.chain.membership.borrow().iter().flat_map(MembershipSnapshot::members).collect()
+        self.chain
+            .membership
+            .borrow()
+            .iter()
+            .flat_map(MembershipSnapshot::member_validators)
+            .collect()
     }
 
     pub(super) async fn propose_genesis(
@@ -140,7 +145,7 @@ impl ConsensusActor {
                     .into_iter()
                     .flatten()
                     .filter(|it| it.is_member && it.card.public_key.starts_with(&id.to_hex()));
-                let member = same.max_by_key(|it| it.version).and_then(|it| it.card.validator());
+                let member = same.max_by_key(|it| it.version).and_then(|it| it.card.to_validator());
                 GovernanceMotion::Admit(
                     member.ok_or_else(|| {
                         conflict_error("that node is not a member; see: bizra peers")
@@ -158,7 +163,7 @@ impl ConsensusActor {
                 )
             }
         };
-        self.submit(TransactionPayload::Motion(motion), deadline).await?;
+        self.submit_transaction_and_wait(TransactionPayload::Motion(motion), deadline).await?;
         self.status(deadline).await
     }
 
@@ -171,7 +176,11 @@ impl ConsensusActor {
         else {
             return Ok(());
         };
-        self.submit(TransactionPayload::Motion(GovernanceMotion::Expel(own.key)), deadline).await?;
+        self.submit_transaction_and_wait(
+            TransactionPayload::Motion(GovernanceMotion::Expel(own.key)),
+            deadline,
+        )
+        .await?;
         // Wait for replication: this node may be the only one that has the block.
         let height = Some(self.status(deadline).await?.height);
         while self.status(deadline).await?.validators.iter().all(|it| it.height < height) {

@@ -18,7 +18,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::actors::consensus::{ConsensusActor, ProposalObjection};
 
-/// libp2p protocol id. Each frame is a list of [`TaggedMessage`]s and is acknowledged.
+/// libp2p protocol id. Each frame is a list of [`ChainMessageWithFederationId`]s and is acknowledged.
 const PROTOCOL: &str = "/bizra/consensus/1";
 /// Maximum messages per frame, chosen so that messages of the maximum size still fit.
 const FRAME_MESSAGES_MAX: usize = 8;
@@ -44,13 +44,13 @@ pub(super) enum ChainMessage {
 }
 
 /// Message tagged with the id of the sender's federation, if one is founded.
-pub(super) type TaggedMessage = (Option<Digest>, ChainMessage);
+pub(super) type ChainMessageWithFederationId = (Option<Digest>, ChainMessage);
 
 /// Inbound message with its sender and the local gates' verdict.
 #[derive(Debug)]
 pub(super) struct InboundChainMessage {
     pub(super) from: PublicKey,
-    pub(super) message: TaggedMessage,
+    pub(super) message: ChainMessageWithFederationId,
     /// Result of this node's gates (content checks) on the patterns that the message proposes. `Err(None)` means that
     /// the gates failed to run or were not needed.
     pub(super) verdict: Result<(), Option<ProposalObjection>>,
@@ -66,7 +66,7 @@ pub(super) struct ConsensusPeerStreams {
 #[derive(Debug)]
 struct MemberOutbox {
     card: SignedPeerRecord,
-    sender: mpsc::Sender<TaggedMessage>,
+    sender: mpsc::Sender<ChainMessageWithFederationId>,
     _writing: AbortOnDropHandle<()>,
 }
 
@@ -115,7 +115,7 @@ impl ConsensusPeerStreams {
     }
 
     /// Sends a consensus message to the member `to`, or to all members if `None`.
-    pub(super) fn send(&self, to: Option<PublicKey>, message: &TaggedMessage) {
+    pub(super) fn send(&self, to: Option<PublicKey>, message: &ChainMessageWithFederationId) {
         for (_, outbox) in self.outboxes.iter().filter(|(key, _)| to.is_none_or(|to| to == **key)) {
             let _ = outbox.sender.try_send(message.clone());
         }
@@ -129,7 +129,7 @@ fn spawn_abort_on_drop(work: impl Future<Output = ()> + Send + 'static) -> Abort
 async fn write_loop(
     network: P2pNetwork,
     to: SignedPeerRecord,
-    mut outbox: mpsc::Receiver<TaggedMessage>,
+    mut outbox: mpsc::Receiver<ChainMessageWithFederationId>,
 ) {
     let (mut stream, mut letters) = (None::<FrameStream>, Vec::new());
     while outbox.recv_many(&mut letters, FRAME_MESSAGES_MAX).await > 0 {
@@ -159,7 +159,7 @@ async fn accept_loop(
     arrivals: mpsc::Sender<InboundChainMessage>,
 ) {
     let mut incoming = loop {
-        match network.accept(PROTOCOL) {
+        match network.accept_protocol_streams(PROTOCOL) {
             Ok(incoming) => break incoming,
             // The previous incarnation's listener has not stopped yet.
             Err(_) => sleep(RETRY_BACKOFF / 10).await,
@@ -186,7 +186,7 @@ async fn read_loop(
     inbound: mpsc::Sender<InboundChainMessage>,
 ) -> Result<(), P2pError> {
     loop {
-        let letters: Vec<TaggedMessage> = frames.receive_request().await?;
+        let letters: Vec<ChainMessageWithFederationId> = frames.receive_request().await?;
         for letter in letters.into_iter().take(FRAME_MESSAGES_MAX) {
             let verdict = match &letter {
                 (_, ChainMessage::Replica(message)) => {

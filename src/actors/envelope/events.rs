@@ -21,7 +21,7 @@ impl EnvelopeService {
         }
     }
 
-    pub(super) fn publish_verified(
+    pub(super) fn publish_verification_outcome(
         &self,
         report: &VerifyReport,
         id: Option<EnvelopeId>,

@@ -5,7 +5,7 @@ use bizra_proof::reject::RejectCode;
 use bizra_store::{Store, StoreError};
 
 /// Adds to `report` the check of the earlier envelopes that this one cites as parents, if it cites any.
-pub(super) fn add_provenance(
+pub(super) fn add_provenance_check_to_report(
     report: &mut VerifyReport,
     store: &Store,
     verified: &VerifiedEnvelope,
@@ -13,7 +13,7 @@ pub(super) fn add_provenance(
     if verified.provenance.is_empty() {
         return;
     }
-    match resolve_parents(store, verified) {
+    match check_parent_envelope_hashes(store, verified) {
         Ok(found) => report.record_pass("provenance", Some(found)),
         Err((code, error)) => report.record_failure("provenance", code, error),
     }
@@ -24,14 +24,14 @@ pub(super) fn add_provenance(
 ///
 /// Grandparents were checked when the parents were verified, so one envelope costs at most
 /// [`PARENTS_MAX`](bizra_proof::envelope::PARENTS_MAX) lookups.
-fn resolve_parents(
+fn check_parent_envelope_hashes(
     store: &Store,
     verified: &VerifiedEnvelope,
 ) -> Result<String, (RejectCode, String)> {
     let internal = |error: StoreError| (RejectCode::RejectInternal, error.to_string());
     let mut unresolved = 0;
     for parent in &verified.provenance {
-        match store.find_envelope_head(parent.id).map_err(internal)? {
+        match store.find_envelope_summary(parent.id).map_err(internal)? {
             Some(head) if head.content_hash == parent.content_hash => (),
             Some(_) => {
                 let error = format!(

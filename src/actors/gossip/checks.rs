@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_domain::gossip::checks::{SpotCheckBudget, SpotCheckRecord};
+use bizra_domain::gossip::checks::{PeerSpotCheckHistory, SpotCheckTimeBudget};
 use bizra_domain::gossip::{FederationError, Peer};
 use bizra_domain::inference::Tier;
-use bizra_domain::inference::check::{AnswerEvidence, REFUSAL_LOG_RATIO};
+use bizra_domain::inference::check::{ModelCheckEvidence, REFUSAL_LOG_RATIO};
 use bizra_os::clock;
-use bizra_p2p::link::UnverifiedPeerAnswer;
+use bizra_p2p::link::PeerAnswerToSpotCheck;
 use bizra_proof::bundle::Bundle;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
@@ -38,10 +38,10 @@ impl GossipService {
     /// Spot-checks a sample of peers' answers against their claimed models, one at a time, until the channel closes.
     pub(super) async fn spot_check_peer_answers(
         self: Arc<Self>,
-        mut answers: mpsc::Receiver<UnverifiedPeerAnswer>,
+        mut answers: mpsc::Receiver<PeerAnswerToSpotCheck>,
     ) {
         let (began, percent) = (Instant::now(), self.actor.config.check_percent);
-        let mut budget = SpotCheckBudget::new(percent);
+        let mut budget = SpotCheckTimeBudget::new(percent);
         while let Some(answer) = answers.recv().await {
             let record = self.peer_spot_check_results(&answer.peer_id).await;
             if percent == 0 || !record.should_check_next(clock::random_fraction()) {
@@ -52,7 +52,7 @@ impl GossipService {
                 self.wait_until_backends_busy_or_idle(false).await;
                 let start = Instant::now();
                 let checked = tokio::select! {
-                    evidence = self.compute_answer_evidence(&answer) => Some(evidence),
+                    evidence = self.run_spot_check(&answer) => Some(evidence),
                     () = self.wait_until_backends_busy_or_idle(true) => None,
                 };
                 budget.spend(began.elapsed(), start.elapsed());
@@ -80,11 +80,12 @@ impl GossipService {
     }
 
     /// Checks an answer against the local copy of its model. Returns `None` if that gives no evidence.
-    async fn compute_answer_evidence(
+    async fn run_spot_check(
         &self,
-        peer_answer: &UnverifiedPeerAnswer,
-    ) -> Option<AnswerEvidence> {
-        let UnverifiedPeerAnswer { request, answer, model, model_digest, .. } = peer_answer.clone();
+        peer_answer: &PeerAnswerToSpotCheck,
+    ) -> Option<ModelCheckEvidence> {
+        let PeerAnswerToSpotCheck { request, answer, model, model_digest, .. } =
+            peer_answer.clone();
         // Builds of llama.cpp render tools differently. Elsewhere a false token count must not excuse an answer.
         let needs_same_prompt = request.tools.is_some();
         let deadline = Deadline::after(CHECK_TIMEOUT);
@@ -106,9 +107,13 @@ impl GossipService {
 
     /// Records the result of spot-checking a member's answer. A member caught using another model than it claimed
     /// receives no further requests.
-    async fn record_spot_check(&self, checked: &UnverifiedPeerAnswer, evidence: &AnswerEvidence) {
-        let UnverifiedPeerAnswer { peer_id, request, answer, envelope, .. } = checked;
-        let AnswerEvidence { tokens, discrepancy, .. } = *evidence;
+    async fn record_spot_check(
+        &self,
+        checked: &PeerAnswerToSpotCheck,
+        evidence: &ModelCheckEvidence,
+    ) {
+        let PeerAnswerToSpotCheck { peer_id, request, answer, envelope, .. } = checked;
+        let ModelCheckEvidence { tokens, discrepancy, .. } = *evidence;
         let log_likelihood_ratio = evidence.weight();
         let is_own = log_likelihood_ratio < REFUSAL_LOG_RATIO;
         self.actor.meter.record_model_spot_check(is_own);
@@ -149,7 +154,7 @@ impl GossipService {
             return;
         }
 
-        let SpotCheckRecord { checked, mismatched, .. } = record;
+        let PeerSpotCheckHistory { checked, mismatched, .. } = record;
         warn!(
             actor = NAME,
             node_id,
@@ -167,7 +172,7 @@ impl GossipService {
             if let Some(sight) = sights.get_mut(peer_id) {
                 (sight.distrust, sight.trust) = (Some(distrust), Some(0.0));
                 if let Some(place) = sight.slot {
-                    self.actor.peer_slots[place].set_link(None);
+                    self.actor.peer_slots[place].set_current_peer(None);
                 }
             }
         }
@@ -193,7 +198,7 @@ impl GossipService {
         if let Some(sight) = self.lock_probe_statuses().get_mut(&card.peer_id) {
             (sight.distrust, sight.trust, sight.bad_answers) = (None, Some(1.0), 0);
         }
-        let peers = self.network_view().await.peers;
+        let peers = self.p2p_network_snapshot().await.peers;
         peers.into_iter().find(|peer| peer.node_id == member_id.to_hex()).ok_or_else(unknown)
     }
 }

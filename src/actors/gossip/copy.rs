@@ -58,7 +58,7 @@ impl GossipService {
         }
         let (store, wanted) = (self.actor.models.clone(), request.clone());
         let record = run_blocking(move || {
-            store.find_record(|model, record| match &wanted {
+            store.find_undamaged_record(|model, record| match &wanted {
                 ModelCopyRequest::Record(name) => {
                     model.aliases.iter().chain([&model.name]).any(|it| is_same_model(it, name))
                 }
@@ -72,13 +72,13 @@ impl GossipService {
             return Ok(ModelCopyChunk::Record(Box::new(record)));
         };
         info!(actor = NAME, from, model = %record.name, offset, "sending model to a member");
-        self.send_file(from, sha256, offset, frames)
+        self.send_model_blob(from, sha256, offset, frames)
             .await
             .ok_or("the model file transfer was interrupted")?;
         Ok(ModelCopyChunk::Data(String::new()))
     }
 
-    async fn send_file(
+    async fn send_model_blob(
         &self,
         to: &str,
         sha256: Sha256,

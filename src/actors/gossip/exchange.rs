@@ -27,8 +27,8 @@ use tracing::{debug, warn};
 
 use crate::actors::gossip::NAME;
 use crate::actors::gossip::members::{
-    EXCHANGE_TIMEOUT, GossipService, LOCAL_CALL_TIMEOUT, MemberProbeStatus, membership_request,
-    node_id, unavailable_error,
+    EXCHANGE_TIMEOUT, GossipService, LOCAL_CALL_TIMEOUT, MemberProbeStatus, node_id,
+    send_membership_request, unavailable_error,
 };
 use crate::actors::gossip::visitors::PeerRequestLimiter;
 use crate::messages::addr::Deadline;
@@ -73,9 +73,9 @@ impl GossipService {
                 continue;
             };
             let (Ok(mut questions), Ok(mut prompts), Ok(mut copies)) = (
-                network.accept(MEMBERSHIP_PROTOCOL),
-                network.accept(WORK_PROTOCOL),
-                network.accept(COPY_PROTOCOL),
+                network.accept_protocol_streams(MEMBERSHIP_PROTOCOL),
+                network.accept_protocol_streams(WORK_PROTOCOL),
+                network.accept_protocol_streams(COPY_PROTOCOL),
             ) else {
                 return;
             };
@@ -112,7 +112,7 @@ impl GossipService {
                     }
                     _ = rounds.tick() => {
                         self.round.fetch_add(1, Ordering::Relaxed);
-                        tasks.spawn(Arc::clone(&self).run_round(network.clone()));
+                        tasks.spawn(Arc::clone(&self).run_gossip_round(network.clone()));
                     }
                     // A panic in any task fails the actor.
                     Some(Err(ended)) = tasks.join_next(), if !tasks.is_empty() => {
@@ -142,13 +142,14 @@ impl GossipService {
             place.filter(|_| flood.should_report).map(|place| &self.actor.peer_slots[place]);
         if let Some((place, link)) = place.and_then(|place| Some((place, place.current_peer()?))) {
             let reason = "the member floods this node with messages".to_owned();
-            place.report_bad_answer(InvalidPeerAnswer { peer_id: link.peer_id.clone(), reason });
+            place
+                .report_invalid_answer(InvalidPeerAnswer { peer_id: link.peer_id.clone(), reason });
         }
         None
     }
 
     /// Runs one gossip round: renews this node's signed peer record and probes every member that is due.
-    async fn run_round(self: Arc<Self>, network: P2pNetwork) {
+    async fn run_gossip_round(self: Arc<Self>, network: P2pNetwork) {
         let deadline = Deadline::after(LOCAL_CALL_TIMEOUT);
         match self.own_peer_record(&network, deadline).await {
             Ok(card) => {
@@ -191,7 +192,7 @@ impl GossipService {
     /// Returns the directly connected members that can act as relays, as (peer id, address). If some members are not
     /// directly reachable, also makes a circuit relay reservation with each relay.
     fn find_relays(&self, network: &P2pNetwork, roster: &Roster) -> Vec<(String, String)> {
-        network.set_members(roster.members().map(|member| member.card.peer_id.as_str()));
+        network.set_relay_allowlist(roster.members().map(|member| member.card.peer_id.as_str()));
         let (own, sights) = (network.peer_id(), self.lock_probe_statuses());
         let others = roster.members().map(|member| &member.card).filter(|card| card.peer_id != own);
         let (direct, apart): (Vec<_>, Vec<_>) = others.partition(|card| {
@@ -236,16 +237,20 @@ impl GossipService {
         let (mut began, question) =
             (Instant::now(), MembershipRequest::Sync { digest: roster_digest });
         let connection = network.preferred_connection(&peer_record.peer_id);
-        let mut answer =
-            membership_request(&network, &peer_record.peer_id, &peer_record.addresses, &question)
-                .await;
+        let mut answer = send_membership_request(
+            &network,
+            &peer_record.peer_id,
+            &peer_record.addresses,
+            &question,
+        )
+        .await;
         // The member may have restarted meanwhile. Then the failure is that of its previous process.
         let is_replaced = connection
             .zip(network.preferred_connection(&peer_record.peer_id))
             .is_some_and(|(old, new)| old != new);
         if answer.is_err() && is_replaced {
             began = Instant::now();
-            answer = membership_request(
+            answer = send_membership_request(
                 &network,
                 &peer_record.peer_id,
                 &peer_record.addresses,
@@ -263,7 +268,8 @@ impl GossipService {
             // On failure, keep the direct error: it is more informative than the relay error.
             if !through.is_empty()
                 && let Ok(state) =
-                    membership_request(&network, &peer_record.peer_id, &through, &question).await
+                    send_membership_request(&network, &peer_record.peer_id, &through, &question)
+                        .await
             {
                 (began, answer) = (again, Ok(state));
             }
@@ -317,7 +323,7 @@ impl GossipService {
         rtt: Duration,
     ) {
         if let Some(address) = state.observed_address.take() {
-            network.add_observed_address(&address);
+            network.add_own_observed_address(&address);
         }
         if let Some(members) = state.members.take() {
             self.merge_roster(network, &peer_record.peer_id, members).await;
@@ -364,7 +370,7 @@ impl GossipService {
             sight.slot = sight.slot.or(free);
             if let Some(place) = sight.slot {
                 let is_asked = distrust.is_none() && !link.models.is_empty();
-                self.actor.peer_slots[place].set_link(is_asked.then_some(link));
+                self.actor.peer_slots[place].set_current_peer(is_asked.then_some(link));
             }
             let was_lost = sight.failures > 0 || sight.state.is_none();
             let half = i64::try_from(rtt.as_millis() / 2).unwrap_or_default();
@@ -401,7 +407,7 @@ impl GossipService {
         let merged = self.update_persisted_state(|kept| {
             let mut roster = kept.roster.clone();
             let mut changes = roster.merge(members, sender_peer_id);
-            changes.extend(roster.remove_invitees_of_removed(has_vote));
+            changes.extend(roster.cascade_removals_to_invitees(has_vote));
             if roster.member(&own).is_some() {
                 if changes.iter().any(|change| matches!(change, RosterChange::Left(_))) {
                     kept.revoke_invitations();
@@ -412,7 +418,7 @@ impl GossipService {
             Ok(None)
         });
         match merged.await {
-            Ok(Some(changes)) => self.publish_changes(changes),
+            Ok(Some(changes)) => self.publish_roster_changes(changes),
             Ok(None) => self.on_removed_from_federation().await,
             Err(error) => {
                 warn!(actor = NAME, %error, "failed to store the federation's member list")
@@ -464,7 +470,7 @@ impl GossipService {
             sight.next_probe_at =
                 Some(Instant::now() + pause.min(BACKOFF_MAX) - ROUND_INTERVAL / 2);
             if let Some(place) = sight.slot {
-                self.actor.peer_slots[place].set_link(None);
+                self.actor.peer_slots[place].set_current_peer(None);
             }
             (was_there, sight.failures)
         };
@@ -483,7 +489,7 @@ impl GossipService {
     async fn serve_membership_request(self: Arc<Self>, from: String, mut frames: FrameStream) {
         let exchange = async {
             let question: MembershipRequest = frames.receive_request().await?;
-            let answer = self.handle_request(&from, question).await;
+            let answer = self.handle_membership_request(&from, question).await;
             if matches!(answer, MembershipResponse::Refused { .. }) {
                 self.refused.fetch_add(1, Ordering::Relaxed);
             }
@@ -497,7 +503,7 @@ impl GossipService {
         }
     }
 
-    async fn handle_request(
+    async fn handle_membership_request(
         &self,
         sender_peer_id: &str,
         request: MembershipRequest,
@@ -554,7 +560,7 @@ impl GossipService {
                         refused("the sender is not a member".to_owned())
                     }
                     Ok(changes) => {
-                        self.publish_changes(changes);
+                        self.publish_roster_changes(changes);
                         MembershipResponse::Done { members: Vec::new() }
                     }
                     Err(error) => refused(error.to_string()),
@@ -596,7 +602,7 @@ impl GossipService {
                 .network
                 .borrow()
                 .as_ref()
-                .and_then(|it| it.observed_address(peer_id)),
+                .and_then(|it| it.peer_remote_address(peer_id)),
         })
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bizra_domain::gossip::checks::SpotCheckRecord;
+use bizra_domain::gossip::checks::PeerSpotCheckHistory;
 use bizra_domain::gossip::roster::{
     ADDRESSES_MAX, MemberRole, Roster, RosterChange, RosterEntry, SignedPeerRecord,
     public_key_from_peer_id,
@@ -20,11 +20,11 @@ use bizra_domain::gossip::{
 };
 use bizra_os::clock;
 use bizra_p2p::membership::MembershipSnapshot;
-use bizra_p2p::{P2pError, P2pNetwork, format_multiaddr};
+use bizra_p2p::{P2pError, P2pNetwork, format_as_tcp_multiaddr};
 use bizra_proof::bytes::{from_hex, to_hex};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{NodeKey, SignaturePurpose, is_valid_label};
+use bizra_proof::identity::{NodeKey, SignaturePurpose, is_valid_identity_label};
 use bizra_store::PersistedChain;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -61,10 +61,10 @@ pub(super) struct PersistedFederation {
     invitations: Vec<OpenInvitation>,
     /// Results of answer spot checks, by peer id.
     #[serde(default)]
-    pub(super) checks: BTreeMap<String, SpotCheckRecord>,
+    pub(super) checks: BTreeMap<String, PeerSpotCheckHistory>,
     /// Last listen port, which the other members know.
     #[serde(default)]
-    port: Option<BoundPort>,
+    port: Option<BoundAndConfiguredPort>,
     /// Counter that distinguishes this node's successive federation memberships; see [`MembershipSnapshot`].
     #[serde(default)]
     term: u64,
@@ -80,7 +80,7 @@ pub(super) struct PersistedFederation {
 
 /// Port that was actually bound, and the port that was configured at the time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-struct BoundPort {
+struct BoundAndConfiguredPort {
     taken: u16,
     configured: u16,
 }
@@ -198,16 +198,16 @@ impl GossipService {
             federation.open_network().await?;
             federation.report_unreachable_members().await;
         }
-        federation.publish_member_view(&*federation.persisted.lock().await);
+        federation.publish_membership_snapshot(&*federation.persisted.lock().await);
         Ok(federation)
     }
 
     /// Applies the peer block list and, if the membership snapshot changed, publishes it to other actors.
-    fn publish_member_view(&self, federation: &PersistedFederation) {
+    fn publish_membership_snapshot(&self, federation: &PersistedFederation) {
         self.network
             .borrow()
             .iter()
-            .for_each(|network| network.set_blocked(federation.blocked.iter()));
+            .for_each(|network| network.set_blocked_peers(federation.blocked.iter()));
         let view = from_hex(&federation.secret.0).ok().map(|secret| MembershipSnapshot {
             term: federation.term,
             key: Arc::new(NodeKey::from_secret(&secret)),
@@ -277,7 +277,7 @@ impl GossipService {
         let kept = self.persisted.lock().await;
         if !kept.needs_network() {
             self.network.send_replace(None);
-            self.publish_member_view(&kept);
+            self.publish_membership_snapshot(&kept);
         }
     }
 
@@ -314,7 +314,7 @@ impl GossipService {
             warn!(actor = NAME, %error, "failed to bind the configured port for peer connections; using a free port instead");
             start(0)
         })?;
-        let port = Some(BoundPort { taken: network.port(), configured });
+        let port = Some(BoundAndConfiguredPort { taken: network.port(), configured });
         let next = PersistedFederation {
             secret: TransportSecretKeyHex(to_hex(&secret)),
             port,
@@ -327,14 +327,14 @@ impl GossipService {
         if self.actor.config.mdns {
             network.start_mdns();
         }
-        network.set_blocked(kept.blocked.iter());
+        network.set_blocked_peers(kept.blocked.iter());
         self.network.send_replace(Some(network.clone()));
         Ok(network)
     }
 
     async fn persist(&self, federation: &PersistedFederation) -> Result<(), FederationError> {
         let json = serde_json::to_vec(federation).map_err(unavailable_error)?;
-        self.actor.store.save_federation(json).await.map_err(unavailable_error)
+        self.actor.store.save_federation_state(json).await.map_err(unavailable_error)
     }
 
     /// Applies `edit` to the persisted state. The change takes effect only once it is durable.
@@ -349,7 +349,7 @@ impl GossipService {
             self.persist(&next).await?;
             *kept = next;
         }
-        self.publish_member_view(&kept);
+        self.publish_membership_snapshot(&kept);
         Ok(outcome)
     }
 
@@ -358,7 +358,7 @@ impl GossipService {
     }
 
     /// Returns the spot check results of one member.
-    pub(super) async fn peer_spot_check_results(&self, peer_id: &str) -> SpotCheckRecord {
+    pub(super) async fn peer_spot_check_results(&self, peer_id: &str) -> PeerSpotCheckHistory {
         self.persisted.lock().await.checks.get(peer_id).cloned().unwrap_or_default()
     }
 
@@ -368,8 +368,8 @@ impl GossipService {
     }
 
     /// Clears all peer slots, so that the router uses no members.
-    pub(super) fn clear_peer_slots(&self) {
-        self.actor.peer_slots.iter().for_each(|place| place.set_link(None));
+    pub(super) fn clear_peer_routing_entries(&self) {
+        self.actor.peer_slots.iter().for_each(|place| place.set_current_peer(None));
         self.actor
             .peer_slots
             .iter()
@@ -378,9 +378,9 @@ impl GossipService {
     }
 
     /// Returns the addresses that this node advertises.
-    async fn addresses(&self, network: &P2pNetwork) -> Vec<String> {
-        let advertised = self.actor.config.advertise.iter().map(format_multiaddr);
-        advertised.chain(network.addresses().await).take(ADDRESSES_MAX).collect()
+    async fn advertised_addresses(&self, network: &P2pNetwork) -> Vec<String> {
+        let advertised = self.actor.config.advertise.iter().map(format_as_tcp_multiaddr);
+        advertised.chain(network.advertised_addresses().await).take(ADDRESSES_MAX).collect()
     }
 
     /// Returns this node's member card (its keys, name and addresses), signed by the active identity key and the
@@ -390,13 +390,14 @@ impl GossipService {
         network: &P2pNetwork,
         deadline: Deadline,
     ) -> Result<SignedPeerRecord, FederationError> {
-        let (peer_id, addresses) = (network.peer_id(), self.addresses(network).await);
+        let (peer_id, addresses) = (network.peer_id(), self.advertised_addresses(network).await);
         let identities = self.actor.identity.list(deadline).await.map_err(unavailable_error)?;
         let active = identities.iter().find(|it| it.is_active);
         let active = active.ok_or_else(|| unavailable_error("no identity is active"))?.public_key;
         let kept = self.persisted.lock().await.clone();
         let known = kept.roster.member(&peer_id).map(|member| &member.card);
-        let name = kept.name.clone().unwrap_or_else(|| machine_name(&active.node_id()));
+        let name =
+            kept.name.clone().unwrap_or_else(|| hostname_or_short_node_id(&active.node_id()));
         if let Some(card) = known
             && card.public_key == active.to_hex()
             && card.addresses == addresses
@@ -493,7 +494,7 @@ impl GossipService {
         invitation_line: &str,
         deadline: Deadline,
     ) -> Result<Vec<Peer>, FederationError> {
-        let invitation = Invitation::from_line(invitation_line)
+        let invitation = Invitation::from_base64url_line(invitation_line)
             .ok_or(FederationError::Invitation("the invitation is malformed or incomplete"))?;
         if invitation.expires_ms <= clock::now_ms() {
             return Err(FederationError::Invitation("the invitation has expired"));
@@ -505,7 +506,7 @@ impl GossipService {
         let card = self.own_peer_record(&network, deadline).await?;
         let Invitation { peer_id, addresses, secret, .. } = &invitation;
         let question = MembershipRequest::Join { secret: secret.clone(), card };
-        let answer = membership_request(&network, peer_id, addresses, &question).await;
+        let answer = send_membership_request(&network, peer_id, addresses, &question).await;
         let members = match answer.map_err(unavailable_error)? {
             MembershipResponse::Done { members } => members,
             MembershipResponse::Refused { reason } => return Err(FederationError::Refused(reason)),
@@ -529,8 +530,8 @@ impl GossipService {
             .await?;
         let is_own =
             |it: &RosterChange| matches!(it, RosterChange::Joined(card) if card.peer_id == own);
-        self.publish_changes(changes.into_iter().filter(|it| !is_own(it)).collect());
-        Ok(self.network_view().await.peers)
+        self.publish_roster_changes(changes.into_iter().filter(|it| !is_own(it)).collect());
+        Ok(self.p2p_network_snapshot().await.peers)
     }
 
     pub(super) async fn leave(&self) -> Result<(), FederationError> {
@@ -547,7 +548,8 @@ impl GossipService {
             let told = kept.roster.members().map(async |member| {
                 // Offline members learn of it from the others.
                 let card = &member.card;
-                let _ = membership_request(&network, &card.peer_id, &card.addresses, &leave).await;
+                let _ =
+                    send_membership_request(&network, &card.peer_id, &card.addresses, &leave).await;
             });
             futures_util::future::join_all(told).await;
         }
@@ -564,11 +566,11 @@ impl GossipService {
             Ok(())
         })
         .await?;
-        self.clear_peer_slots();
+        self.clear_peer_routing_entries();
         self.lock_probe_statuses().clear();
-        self.actor.meter.set_peers(0);
+        self.actor.meter.set_peer_count(0);
         self.network.send_replace(None);
-        self.publish_member_view(&*self.persisted.lock().await);
+        self.publish_membership_snapshot(&*self.persisted.lock().await);
         info!(actor = NAME, "this node has left the federation");
         Ok(())
     }
@@ -576,7 +578,7 @@ impl GossipService {
     /// Returns the member with this node id, and its peer id.
     async fn find_peer(&self, node_id: NodeId) -> Result<(Peer, String), FederationError> {
         let peers = self
-            .network_view()
+            .p2p_network_snapshot()
             .await
             .peers
             .into_iter()
@@ -605,7 +607,7 @@ impl GossipService {
                 kept.revoke_invitations();
                 let key = kept.transport_key()?;
                 let removed = kept.roster.remove(&peer_id, &key, now_ms()).ok_or_else(unknown)?;
-                Ok((removed, kept.roster.remove_invitees_of_removed(has_vote)))
+                Ok((removed, kept.roster.cascade_removals_to_invitees(has_vote)))
             })
             .await?;
         let changes: Vec<_> =
@@ -613,7 +615,7 @@ impl GossipService {
         // An offline member learns of its removal at its next probe.
         let told = changes.iter().map(async |change| {
             if let RosterChange::Left(card) = change {
-                let _ = membership_request(
+                let _ = send_membership_request(
                     &network,
                     &card.peer_id,
                     &card.addresses,
@@ -623,7 +625,7 @@ impl GossipService {
             }
         });
         futures_util::future::join_all(told).await;
-        self.publish_changes(changes);
+        self.publish_roster_changes(changes);
         Ok(peer)
     }
 
@@ -651,7 +653,9 @@ impl GossipService {
                 sight.slot
             });
             if is_blocked {
-                place.into_iter().for_each(|place| self.actor.peer_slots[place].set_link(None));
+                place
+                    .into_iter()
+                    .for_each(|place| self.actor.peer_slots[place].set_current_peer(None));
                 self.network.borrow().iter().for_each(|network| network.disconnect(&peer_id));
             }
         }
@@ -660,7 +664,7 @@ impl GossipService {
 
     /// Sets this node's display name. The next round signs a new member card.
     pub(super) async fn set_display_name(&self, name: String) -> Result<(), FederationError> {
-        if !is_valid_label(&name) {
+        if !is_valid_identity_label(&name) {
             return Err(FederationError::Name);
         }
         self.update_persisted_state(|kept| {
@@ -708,12 +712,12 @@ impl GossipService {
                 Ok((vec![joined], kept.roster.entries()))
             })
             .await?;
-        self.publish_changes(changes);
+        self.publish_roster_changes(changes);
         Ok(MembershipResponse::Done { members })
     }
 
     /// Publishes join and leave events, and removes departed members from routing.
-    pub(super) fn publish_changes(&self, changes: Vec<RosterChange>) {
+    pub(super) fn publish_roster_changes(&self, changes: Vec<RosterChange>) {
         for change in changes {
             let (card, has_joined) = match change {
                 RosterChange::Joined(card) => (card, true),
@@ -731,7 +735,7 @@ impl GossipService {
             if let Some(place) =
                 self.lock_probe_statuses().remove(&peer_id).and_then(|sight| sight.slot)
             {
-                self.actor.peer_slots[place].set_link(None);
+                self.actor.peer_slots[place].set_current_peer(None);
             }
             if let Some(network) = &*self.network.borrow() {
                 network.disconnect(&peer_id);
@@ -744,17 +748,17 @@ impl GossipService {
         self.actor.events.publish(Event::Federation(event));
     }
 
-    pub(super) async fn network_view(&self) -> P2pNetworkSnapshot {
+    pub(super) async fn p2p_network_snapshot(&self) -> P2pNetworkSnapshot {
         let solo = P2pNetworkSnapshot::standalone(self.actor.config.port);
         let network = self.network.borrow().clone();
         let Some(network) = network else {
-            self.actor.meter.set_peers(0);
+            self.actor.meter.set_peer_count(0);
             return solo;
         };
         let (own, PersistedFederation { roster, checks, blocked, .. }) =
             (network.peer_id(), self.persisted.lock().await.clone());
         let sights = self.lock_probe_statuses().clone();
-        let (unseen, unchecked) = (MemberProbeStatus::default(), SpotCheckRecord::default());
+        let (unseen, unchecked) = (MemberProbeStatus::default(), PeerSpotCheckHistory::default());
         let others = roster.members().filter(|member| member.card.peer_id != own);
         let peers: Vec<Peer> = others
             .map(|member| {
@@ -767,7 +771,7 @@ impl GossipService {
                 peer.invited_by = inviter.map(|it| it.card.name.clone());
                 peer.is_blocked = blocked.contains(peer_id);
                 peer.is_relayed = network.is_relayed(peer_id);
-                peer.address = network.observed_address(peer_id).unwrap_or(peer.address);
+                peer.address = network.peer_remote_address(peer_id).unwrap_or(peer.address);
                 if let Some((note, ending)) =
                     peer.note.as_mut().zip(network.last_close_reason(peer_id))
                 {
@@ -776,7 +780,7 @@ impl GossipService {
                 peer
             })
             .collect();
-        self.actor.meter.set_peers(peers.len());
+        self.actor.meter.set_peer_count(peers.len());
         let nearby = network.discovered_peers().into_iter().map(|(peer_id, addresses)| {
             let member = roster.member(&peer_id).map(|member| member.card.name.clone());
             NearbyNode { peer_id, addresses, member }
@@ -787,7 +791,7 @@ impl GossipService {
             is_connected: network.is_running(),
             role: roster.member(&own).map(role),
             peer_id: Some(own),
-            listen_addrs: self.addresses(&network).await,
+            listen_addrs: self.advertised_addresses(&network).await,
             round: self.round.load(Ordering::Relaxed),
             refused: self.refused.load(Ordering::Relaxed),
             peers,
@@ -797,7 +801,7 @@ impl GossipService {
 }
 
 /// Sends one membership request to another node and returns its response.
-pub(super) async fn membership_request(
+pub(super) async fn send_membership_request(
     network: &P2pNetwork,
     peer_id: &str,
     addresses: &[String],
@@ -823,16 +827,16 @@ fn role(member: &RosterEntry) -> MemberRole {
 }
 
 /// Returns the hostname, or the short node id if the hostname is not a valid label.
-fn machine_name(node_id: &NodeId) -> String {
+fn hostname_or_short_node_id(node_id: &NodeId) -> String {
     let name = bizra_os::machine::hostname();
-    if is_valid_label(&name) { name } else { node_id.short() }
+    if is_valid_identity_label(&name) { name } else { node_id.short() }
 }
 
 impl MemberProbeStatus {
     fn to_peer_summary(
         &self,
         member: &RosterEntry,
-        checks: &SpotCheckRecord,
+        checks: &PeerSpotCheckHistory,
         slot_name: impl Fn(usize) -> String,
     ) -> Peer {
         let card = &member.card;

@@ -9,7 +9,7 @@ use bizra_p2p::P2pNetwork;
 use bizra_proof::identity::NodeKey;
 use bizra_store::Store;
 
-use crate::actors::gossip::members::{GossipService, membership_request};
+use crate::actors::gossip::members::{GossipService, send_membership_request};
 
 impl GossipService {
     fn transport_key(&self) -> Option<Arc<NodeKey>> {
@@ -35,14 +35,18 @@ impl GossipService {
         }
         let receipt = UsageReceipt::sign_as_consumer(&key, provider, taken);
         let question = MembershipRequest::Acknowledge { receipt: Box::new(receipt.clone()) };
-        let Ok(MembershipResponse::Countersigned { signature }) =
-            membership_request(network, &peer_record.peer_id, &peer_record.addresses, &question)
-                .await
+        let Ok(MembershipResponse::Countersigned { signature }) = send_membership_request(
+            network,
+            &peer_record.peer_id,
+            &peer_record.addresses,
+            &question,
+        )
+        .await
         else {
             return None;
         };
         let receipt = UsageReceipt { provider_signature: Some(signature), ..receipt };
-        self.actor.store.save_receipt(&receipt.is_valid().then_some(receipt)?).await.ok()
+        self.actor.store.save_usage_receipt(&receipt.is_valid().then_some(receipt)?).await.ok()
     }
 
     pub(super) async fn countersign_usage_receipt(
@@ -63,7 +67,7 @@ impl GossipService {
             .ok()?;
         let receipt = receipt
             .countersign(&*self.transport_key()?, last.map(|it| it.usage).unwrap_or_default())?;
-        self.actor.store.save_receipt(&receipt).await.ok()?;
+        self.actor.store.save_usage_receipt(&receipt).await.ok()?;
         Some(MembershipResponse::Countersigned { signature: receipt.provider_signature? })
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bizra_domain::rate::{ClientTokenBuckets, TokenBucketParams};
 use tokio::time::Instant;
 
-use crate::actors::gossip::work::client_addr_for_peer;
+use crate::actors::gossip::work::client_identity_for_peer;
 
 /// Maximum concurrent streams per peer.
 const STREAMS_MAX: usize = 32;
@@ -60,7 +60,7 @@ impl PeerRequestLimiter {
         is_rate_limited: bool,
     ) -> Result<Arc<()>, PeerLimitExceeded> {
         let now_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let node = client_addr_for_peer(peer_id);
+        let node = client_identity_for_peer(peer_id);
         self.open_streams.retain(|_, held| Arc::strong_count(held) > 1);
         let held = self.open_streams.entry(peer_id.to_owned()).or_default();
         let is_many = Arc::strong_count(held) > STREAMS_MAX;

@@ -93,7 +93,7 @@ impl GossipService {
         let generated = self.actor.inference.generate(
             deadline,
             format!("peer_{}", peer_request.envelope_id),
-            client_addr_for_peer(from),
+            client_identity_for_peer(from),
             Box::new(request),
             progress,
             Some(id),
@@ -160,7 +160,7 @@ fn peer_disconnected_error() -> PeerInferenceFailure {
 }
 
 /// Maps a member's peer id to a `ClientIdentity`, so that per-client limits treat the member as one client.
-pub(super) fn client_addr_for_peer(peer_id: &str) -> ClientIdentity {
+pub(super) fn client_identity_for_peer(peer_id: &str) -> ClientIdentity {
     // Only a non-member can have a peer id without a transport key.
     let key = public_key_from_peer_id(peer_id).map_or_else(
         || *domain_separated_digest(peer_id.as_bytes()).as_bytes(),

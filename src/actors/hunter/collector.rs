@@ -8,7 +8,7 @@ use std::time::Duration;
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::gossip::{P2pNetworkSnapshot, Peer, PeerUnavailableReason};
 use bizra_domain::ledger::member_account_name;
-use bizra_hunter::{MetricSample, MonitoredSignal};
+use bizra_hunter::{MetricSample, MonitoredMetric};
 use bizra_os::{clock, process};
 use futures_util::FutureExt as _;
 use tokio::task::unconstrained;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::actor::run_blocking;
 use crate::actors::hunter::TOPICS;
-use crate::actors::hunter::scrape::{MetricSamples, label_value};
+use crate::actors::hunter::scrape::{ScrapedMetricValues, label_value};
 use crate::messages::addr::{Addr, Deadline};
 use crate::messages::consensus::{ChainStatus, ConsensusMsg};
 use crate::messages::event::{
@@ -59,15 +59,15 @@ pub(super) struct MetricCollector {
     sources: AnomalyDataSources,
     subscriptions: [Subscription; TOPICS.len()],
     pub(super) missed_events: u64,
-    samples: MetricSamples,
+    samples: ScrapedMetricValues,
     network: Option<P2pNetworkSnapshot>,
     sampled_at: (Instant, i64),
     /// Consecutive samples with running requests but no completed one, by backend.
     stalled_samples: BTreeMap<String, f64>,
 }
 
-async fn scrape_metrics(metrics: Metrics) -> MetricSamples {
-    run_blocking(move || MetricSamples::parse(&metrics.encode().unwrap_or_default())).await
+async fn scrape_metrics(metrics: Metrics) -> ScrapedMetricValues {
+    run_blocking(move || ScrapedMetricValues::parse(&metrics.encode().unwrap_or_default())).await
 }
 
 fn format_name_with_node_id(name: &str, node_id: &str) -> Option<String> {
@@ -153,7 +153,7 @@ impl MetricCollector {
                 let Some(reading) = reading else { continue };
                 let add = |sum: &mut MetricSample| {
                     sum.value += reading.value;
-                    sum.total += f64::from(reading.signal == MonitoredSignal::LateRounds);
+                    sum.total += f64::from(reading.signal == MonitoredMetric::LateRounds);
                 };
                 sums.entry((reading.signal, reading.subject.clone()))
                     .and_modify(add)
@@ -172,22 +172,22 @@ fn sample_from_event(event: Event) -> Option<MetricSample> {
             });
             MetricSample {
                 note,
-                ..MetricSample::new(MonitoredSignal::Restarts, it.actor.as_str(), 1.0)
+                ..MetricSample::new(MonitoredMetric::Restarts, it.actor.as_str(), 1.0)
             }
         }
         Event::Consensus(ConsensusEvent::Block { round, .. }) => {
-            MetricSample::new(MonitoredSignal::LateRounds, "", (round > 0).into())
+            MetricSample::new(MonitoredMetric::LateRounds, "", (round > 0).into())
         }
         Event::Pattern(PatternEvent::Feedback { id, positive: true, .. }) => {
-            MetricSample::new(MonitoredSignal::FeedbackBurst, id, 1.0)
+            MetricSample::new(MonitoredMetric::FeedbackBurst, id, 1.0)
         }
         _ => return None,
     })
 }
 
 struct MetricReadingsBuilder<'a> {
-    now: &'a MetricSamples,
-    before: &'a MetricSamples,
+    now: &'a ScrapedMetricValues,
+    before: &'a ScrapedMetricValues,
     readings: Vec<MetricSample>,
 }
 
@@ -198,7 +198,7 @@ fn value_or_zero(sums: &BTreeMap<&str, f64>, subject: &str) -> f64 {
 impl<'a> MetricReadingsBuilder<'a> {
     fn add_reading(
         &mut self,
-        signal: MonitoredSignal,
+        signal: MonitoredMetric,
         subject: &str,
         value: impl Into<f64>,
     ) -> &mut MetricSample {
@@ -222,7 +222,7 @@ impl<'a> MetricReadingsBuilder<'a> {
     /// Adds anomaly detector samples with the mean of a histogram's new observations, grouped by the label `group_label`.
     fn add_histogram_means(
         &mut self,
-        signal: MonitoredSignal,
+        signal: MonitoredMetric,
         metric_name: &str,
         group_label: &str,
         label_filter: impl Fn(&str) -> bool,
@@ -245,7 +245,7 @@ impl<'a> MetricReadingsBuilder<'a> {
     fn add_machine_readings(&mut self, monotonic_seconds: f64, wall_seconds: f64) {
         // Only backward jumps count: the wall clock jumps forward whenever a laptop wakes.
         self.add_reading(
-            MonitoredSignal::Clock,
+            MonitoredMetric::Clock,
             "this machine",
             (monotonic_seconds - wall_seconds).max(0.0),
         );
@@ -257,7 +257,7 @@ impl<'a> MetricReadingsBuilder<'a> {
         let (is_read_only, is_pulling) =
             (value("store_writable") == Some(0.0), value("model_pulls_open") > Some(0.0));
         if let Some((free, floor)) = value("store_free_bytes").zip(value("store_free_min_bytes")) {
-            self.add_reading(MonitoredSignal::DiskFull, "", is_read_only || free < 2.0 * floor)
+            self.add_reading(MonitoredMetric::DiskFull, "", is_read_only || free < 2.0 * floor)
                 .note = Some(format!("{:.0} MB are free", free / 1e6));
             let lost = self
                 .before
@@ -265,17 +265,17 @@ impl<'a> MetricReadingsBuilder<'a> {
                 .filter(|_| !is_pulling)
                 .map_or(0.0, |before| before - free);
             self.add_reading(
-                MonitoredSignal::DiskFilling,
+                MonitoredMetric::DiskFilling,
                 "",
                 lost.max(0.0) / free.max(1.0) * 3600.0 / monotonic_seconds,
             );
         }
         self.readings
             .extend(files.map(|(open, most)| {
-                MetricSample::new(MonitoredSignal::OpenFiles, "", open / most)
+                MetricSample::new(MonitoredMetric::OpenFiles, "", open / most)
             }));
         self.readings.extend(
-            memory.map(|bytes| MetricSample::new(MonitoredSignal::Memory, "The node", bytes)),
+            memory.map(|bytes| MetricSample::new(MonitoredMetric::Memory, "The node", bytes)),
         );
     }
 
@@ -290,7 +290,7 @@ impl<'a> MetricReadingsBuilder<'a> {
             .filter(|(status, count)| status.starts_with('5') && **count > 0.0)
             .collect();
         let reading =
-            self.add_reading(MonitoredSignal::Errors, "", errors.values().copied().sum::<f64>());
+            self.add_reading(MonitoredMetric::Errors, "", errors.values().copied().sum::<f64>());
         reading.total = statuses.values().sum();
         reading.note = Some(
             errors.keys().map(|status| format!("HTTP {status}")).collect::<Vec<_>>().join(", "),
@@ -300,28 +300,28 @@ impl<'a> MetricReadingsBuilder<'a> {
                 || label_value(it, "route").starts_with("/api/v1/pci/")
         };
         self.add_histogram_means(
-            MonitoredSignal::Latency,
+            MonitoredMetric::Latency,
             "http_request_seconds",
             "route",
             is_quick,
         );
 
         let prompts = self.counter_increase("inference_requests_total", "outcome", &[]);
-        self.add_reading(MonitoredSignal::Silence, "", prompts.values().sum::<f64>());
-        self.add_reading(MonitoredSignal::Refusals, "", value_or_zero(&prompts, "refused")).total =
+        self.add_reading(MonitoredMetric::Silence, "", prompts.values().sum::<f64>());
+        self.add_reading(MonitoredMetric::Refusals, "", value_or_zero(&prompts, "refused")).total =
             prompts.values().sum();
         let abandoned = self.counter_increase("ledger_requests_total", "account", &["abandoned"]);
         let mut asked = self.counter_increase("ledger_requests_total", "account", &[]);
         asked.retain(|_, count| *count > 0.0);
         // A new key has no baseline yet, and many keys could each stay below their own.
         if let Some((busiest, _)) = asked.iter().max_by(|a, b| a.1.total_cmp(b.1)) {
-            self.add_reading(MonitoredSignal::Flood, "All callers", asked.values().sum::<f64>())
+            self.add_reading(MonitoredMetric::Flood, "All callers", asked.values().sum::<f64>())
                 .note = Some(format!("{busiest} sent the most"));
         }
         for (account, count) in asked {
-            self.add_reading(MonitoredSignal::Flood, account, count);
+            self.add_reading(MonitoredMetric::Flood, account, count);
             self.add_reading(
-                MonitoredSignal::Abandoned,
+                MonitoredMetric::Abandoned,
                 account,
                 value_or_zero(&abandoned, account),
             )
@@ -331,19 +331,19 @@ impl<'a> MetricReadingsBuilder<'a> {
 
     fn add_backend_readings(&mut self, stalled_poll_counts: &mut BTreeMap<String, f64>) {
         self.add_histogram_means(
-            MonitoredSignal::FirstToken,
+            MonitoredMetric::FirstToken,
             "inference_time_to_first_token_seconds",
             "backend",
             |_| true,
         );
         // Not tokens per total time, which drops with every long prompt or short answer.
         self.add_histogram_means(
-            MonitoredSignal::TokenRate,
+            MonitoredMetric::TokenRate,
             "inference_time_per_output_token_seconds",
             "backend",
             |_| true,
         );
-        for reading in self.readings.iter_mut().filter(|it| it.signal == MonitoredSignal::TokenRate)
+        for reading in self.readings.iter_mut().filter(|it| it.signal == MonitoredMetric::TokenRate)
         {
             reading.value = reading.value.max(1e-6).recip();
         }
@@ -355,11 +355,11 @@ impl<'a> MetricReadingsBuilder<'a> {
                 .map(|it| self.now.sums_by_label(it, "backend"));
         let mut stalled = take(stalled_poll_counts);
         for (backend, running) in running {
-            self.add_reading(MonitoredSignal::Shed, backend, value_or_zero(&shed, backend));
+            self.add_reading(MonitoredMetric::Shed, backend, value_or_zero(&shed, backend));
             // Skip backends that never worked: most machines have no Ollama, which is not a failure.
             if worked.contains_key(backend) {
                 self.add_reading(
-                    MonitoredSignal::BackendFailures,
+                    MonitoredMetric::BackendFailures,
                     backend,
                     value_or_zero(&failed, backend),
                 )
@@ -372,8 +372,8 @@ impl<'a> MetricReadingsBuilder<'a> {
                     stalled.remove(backend).unwrap_or_default() + 1.0
                 };
                 stalled_poll_counts.insert(backend.to_owned(), looks);
-                self.add_reading(MonitoredSignal::Stall, backend, looks);
-                self.add_reading(MonitoredSignal::Queue, backend, value_or_zero(&queued, backend));
+                self.add_reading(MonitoredMetric::Stall, backend, looks);
+                self.add_reading(MonitoredMetric::Queue, backend, value_or_zero(&queued, backend));
             }
         }
     }
@@ -382,20 +382,20 @@ impl<'a> MetricReadingsBuilder<'a> {
         for actor in actors {
             let name = actor.name.as_str();
             self.add_reading(
-                MonitoredSignal::ActorDown,
+                MonitoredMetric::ActorDown,
                 name,
                 actor.state != ActorState::Running,
             )
             .note = actor.failures.first().map(|it| it.text.clone());
             self.add_reading(
-                MonitoredSignal::Mailbox,
+                MonitoredMetric::Mailbox,
                 name,
                 actor.waiting as f64 / actor.waiting_max.max(1) as f64,
             );
             for engine in &actor.processes {
                 let bytes = engine.pid.and_then(process::resident_bytes_of);
                 self.readings.extend(bytes.map(|it| {
-                    MetricSample::new(MonitoredSignal::Memory, engine.name.as_str(), it as f64)
+                    MetricSample::new(MonitoredMetric::Memory, engine.name.as_str(), it as f64)
                 }));
             }
             self.add_actor_readings(&actor.children);
@@ -405,12 +405,12 @@ impl<'a> MetricReadingsBuilder<'a> {
     fn add_consensus_health_readings(&mut self, chain: &ChainStatus) {
         let present = chain.validators.iter().filter(|it| it.height.is_some()).count();
         self.add_reading(
-            MonitoredSignal::NoQuorum,
+            MonitoredMetric::NoQuorum,
             "",
             chain.is_federated() && present < chain.quorum,
         );
         for it in &chain.validators {
-            self.add_reading(MonitoredSignal::Equivocation, &it.node_id, it.evidence.is_some())
+            self.add_reading(MonitoredMetric::Equivocation, &it.node_id, it.evidence.is_some())
                 .name = format_name_with_node_id(&it.name, &it.node_id);
         }
     }
@@ -422,7 +422,7 @@ impl<'a> MetricReadingsBuilder<'a> {
         balances: &[MemberBalance],
     ) {
         self.add_reading(
-            MonitoredSignal::RefusedMessages,
+            MonitoredMetric::RefusedMessages,
             "",
             now.refused.saturating_sub(before.refused) as f64,
         );
@@ -431,11 +431,11 @@ impl<'a> MetricReadingsBuilder<'a> {
         let sent = self.counter_increase("ledger_requests_total", "account", &[]);
         for peer in &now.peers {
             let id = &peer.node_id;
-            self.add_reading(MonitoredSignal::MemberAway, id, peer.state != "alive")
+            self.add_reading(MonitoredMetric::MemberAway, id, peer.state != "alive")
                 .note
                 .clone_from(&peer.note);
             self.add_reading(
-                MonitoredSignal::Clock,
+                MonitoredMetric::Clock,
                 id,
                 peer.clock_ahead_ms.unwrap_or_default().unsigned_abs() as f64 / 1000.0,
             );
@@ -450,7 +450,7 @@ impl<'a> MetricReadingsBuilder<'a> {
             let counted =
                 format!("{} of {} that were checked", peer.foreign_answers, peer.checked_answers);
             self.add_reading(
-                MonitoredSignal::ForeignAnswers,
+                MonitoredMetric::ForeignAnswers,
                 id,
                 if is_found_out { 1.0 } else { foreign },
             )
@@ -459,7 +459,7 @@ impl<'a> MetricReadingsBuilder<'a> {
                 ledger_account_name(peer).is_some_and(|it| value_or_zero(&sent, &it) > 0.0)
             }) {
                 self.add_reading(
-                    MonitoredSignal::Declines,
+                    MonitoredMetric::Declines,
                     id,
                     value_or_zero(&declined, backend),
                 )
@@ -471,7 +471,7 @@ impl<'a> MetricReadingsBuilder<'a> {
             {
                 let took = it.took + it.unsigned;
                 self.add_reading(
-                    MonitoredSignal::TakesMore,
+                    MonitoredMetric::TakesMore,
                     id,
                     took as f64 / it.gave.max(CONTRIBUTED_TOKENS_MIN) as f64,
                 )
@@ -493,7 +493,7 @@ mod tests {
             let line = |account, count| {
                 format!("bizra_ledger_requests_total{{account=\"{account}\"}} {count}\n")
             };
-            MetricSamples::parse(
+            ScrapedMetricValues::parse(
                 &(line("ann", 3 * look) + &line("new", 500 * look.saturating_sub(50))),
             )
         };
@@ -504,7 +504,9 @@ mod tests {
             look.add_request_readings();
             hunter.tick(at, look.readings);
         }
-        let [finding] = hunter.findings() else { panic!("{:?}", hunter.findings()) };
+        let [finding] = hunter.open_and_past_alerts() else {
+            panic!("{:?}", hunter.open_and_past_alerts())
+        };
         assert!(finding.summary.ends_with("(new sent the most)"), "{finding:?}");
     }
 }

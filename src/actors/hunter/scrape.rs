@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 
 /// Metric values by name and label set.
 #[derive(Debug, Default)]
-pub(super) struct MetricSamples(HashMap<String, HashMap<String, f64>>);
+pub(super) struct ScrapedMetricValues(HashMap<String, HashMap<String, f64>>);
 
 /// Returns the value of a label, or an empty string if it is absent. Assumes that values contain no quotes or commas,
 /// which holds for the node's labels.
@@ -14,7 +14,7 @@ pub(super) fn label_value<'a>(labels: &'a str, name: &str) -> &'a str {
     labels.split(',').find_map(value).unwrap_or_default()
 }
 
-impl MetricSamples {
+impl ScrapedMetricValues {
     pub(super) fn parse(text: &str) -> Self {
         let mut samples = Self::default();
         for (series, value) in

@@ -12,7 +12,7 @@ use bizra_domain::inference::{
     AnswerChunk, BackendAttempt, BackendError, BackendHealthSignal, GenerationResult,
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
 };
-use bizra_domain::ledger::Usage;
+use bizra_domain::ledger::UsageCounters;
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::{Instrument, Span, debug, info};
 
-use crate::actors::inference_router::peer::MemberTimeouts;
+use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::pool::{
     AdmissionRejection, BackendCallPermit, BackendPool, BreakerSelector,
 };
@@ -108,7 +108,7 @@ pub(super) struct FailoverRunner<'r> {
     has_unusable_model: bool,
     /// Failure that ended a stream after its first chunk.
     interruption: Option<BackendError>,
-    member_waits: MemberTimeouts,
+    member_waits: PeerInferenceTimeouts,
     /// Whether the pool tier was requested but has no backend.
     has_missed_pool: bool,
     /// Set if the prompt exceeded one model's context window; another may still fit it.
@@ -147,7 +147,7 @@ impl<'r> FailoverRunner<'r> {
             open_for: None,
             has_unusable_model: false,
             interruption: None,
-            member_waits: MemberTimeouts {
+            member_waits: PeerInferenceTimeouts {
                 progress: router.pool.rules().member_timeout,
                 heartbeats_missed_max: None,
             },
@@ -168,8 +168,8 @@ impl<'r> FailoverRunner<'r> {
             && self.request.is_resumable_by_prefill()
             && !self.pool.rules().continue_timeout.is_zero()
             && backend_indices(steps).count() > 1;
-        self.member_waits.heartbeats_missed_max =
-            has_standby.then(|| heartbeats_missed_max(estimate::prompt_tokens(self.request)));
+        self.member_waits.heartbeats_missed_max = has_standby
+            .then(|| heartbeats_missed_max(estimate::estimate_prompt_tokens(self.request)));
         if !self.log.has_streamed() {
             let outcome = self.run_tiers(steps).await;
             if self.interruption.is_none() {
@@ -184,7 +184,8 @@ impl<'r> FailoverRunner<'r> {
     }
 
     fn can_resume_stream(&self) -> bool {
-        !self.pool.rules().continue_timeout.is_zero() && self.log.transcript.may_continue()
+        !self.pool.rules().continue_timeout.is_zero()
+            && self.log.transcript.is_within_failover_limit()
     }
 
     /// Finds a backend to continue the interrupted stream.
@@ -201,7 +202,10 @@ impl<'r> FailoverRunner<'r> {
                 (self.log.transcript.sent_prefix().tokens, CONTINUE_BACKOFF_MIN, usize::MAX);
             let mut refused = Vec::new();
             self.unsupported.clear();
-            while cause.is_interruption() && self.can_resume_stream() && !give_up.is_expired() {
+            while cause.allows_stream_failover()
+                && self.can_resume_stream()
+                && !give_up.is_expired()
+            {
                 let mut candidates = self.continuation_candidates(steps, give_up).await;
                 candidates.retain(|index| !refused.contains(index));
                 if candidates.is_empty() {
@@ -218,7 +222,8 @@ impl<'r> FailoverRunner<'r> {
                     if self.log.transcript.sent_prefix().tokens > sent {
                         continue 'interrupted;
                     }
-                    let refusal = self.interruption.take().filter(|it| !it.is_interruption());
+                    let refusal =
+                        self.interruption.take().filter(|it| !it.allows_stream_failover());
                     if let Some(refusal) = refusal {
                         refused.push(index);
                         if let BackendError::Unsupported { field, reason } = refusal {
@@ -279,7 +284,7 @@ impl<'r> FailoverRunner<'r> {
             BackendError::Unsupported { reason, .. } => {
                 InferenceError::Interrupted { cause: reason.clone(), reason }
             }
-            cause if cause.is_interruption() => {
+            cause if cause.allows_stream_failover() => {
                 InferenceError::Interrupted { reason, cause: cause.to_string() }
             }
             cause => InferenceError::Failed(format!("the answer was interrupted: {cause}")),
@@ -391,7 +396,7 @@ impl<'r> FailoverRunner<'r> {
         let admitted = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            admitted = pool.admit(index, self.hold, breaker, self.until, on_wait) => admitted,
+            admitted = pool.acquire_call_permit(index, self.hold, breaker, self.until, on_wait) => admitted,
         };
         let slot = match admitted {
             Ok(slot) => slot,
@@ -430,7 +435,11 @@ impl<'r> FailoverRunner<'r> {
         let backend = &pool.backends()[index];
         // While the request was queued, the peer slot may have been reassigned to another member.
         if matches!(&backend.addr, BackendAddr::Peer(place) if place.current_peer().is_some())
-            && !backend.addr.is_allowed(request, pool.rules(), self.hold.allowed_peers().as_deref())
+            && !backend.addr.is_allowed_for_request(
+                request,
+                pool.rules(),
+                self.hold.allowed_peers().as_deref(),
+            )
         {
             return Err(BackendError::Unavailable(
                 "the selected member left while the request was queued".to_owned(),
@@ -530,7 +539,7 @@ impl<'r> FailoverRunner<'r> {
         // Owns the sender, so that the chunk stream closes when the call ends.
         let answer = async {
             match &mut outbound {
-                Some(outbound) => Box::pin(outbound.generate_and_restore(sender, generate)).await,
+                Some(outbound) => Box::pin(outbound.generate_and_unredact(sender, generate)).await,
                 None => generate(sender).await,
             }
         };
@@ -543,16 +552,20 @@ impl<'r> FailoverRunner<'r> {
         let prefix_tokens = estimate::estimate_answer_prefix_tokens(request);
         let mut model = request.model.clone().unwrap_or_default();
         let mut input = match EmbedOrRerankInput::from_request(request) {
-            Some(task) => estimate::encoder_task_tokens(
+            Some(task) => estimate::estimate_embed_or_rerank_tokens(
                 &task,
                 self.router.listing.context_length(index, &model).unwrap_or(usize::MAX),
             ),
-            None => estimate::prompt_tokens(request),
+            None => estimate::estimate_prompt_tokens(request),
         };
         // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
         let owe = |log: &AttemptLog, model: &str, input: usize| {
-            let usage =
-                Usage::for_request(input + prefix_tokens, 0, log.output_tokens, began.elapsed());
+            let usage = UsageCounters::for_request(
+                input + prefix_tokens,
+                0,
+                log.output_tokens,
+                began.elapsed(),
+            );
             hold.create_usage_charge(&log.machine, model, usage).charge_on_drop();
         };
         if !is_continued {
@@ -579,7 +592,7 @@ impl<'r> FailoverRunner<'r> {
                     }
                     AnswerChunk::Producer(producer) => {
                         let name = backend.addr.name();
-                        if !log.transcript.accepts_producer(name, producer) {
+                        if !log.transcript.can_continue_with_model(name, producer) {
                             let reason =
                                 "cannot confirm that the backend has the same model that began the interrupted answer".to_owned();
                             return Err(BackendError::Unsupported { field: "prefix", reason });

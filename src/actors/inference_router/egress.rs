@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bizra_config::RedactionMode;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
-    edit_json_text, is_cloud_model, key_value_for_secret_scan, may_restore_secrets,
+    edit_strings_in_serialized_json, is_cloud_model, key_value_for_secret_scan, may_restore_secrets,
 };
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
 use bizra_gates::redaction::{RedactionPlaceholderMap, Redactor, SensitiveValues};
 use bizra_proof::answer::EgressRecord;
@@ -21,7 +21,7 @@ use crate::messages::addr::CallError;
 
 /// In-flight request to an external backend, with the state needed to restore redacted values.
 #[derive(Debug)]
-pub(super) struct ExternalBackendRequest<'r> {
+pub(super) struct ExternalRequestRedactionState<'r> {
     pub(super) egress: EgressRecord,
     placeholders: Option<RedactionPlaceholderMap>,
     restore_tools: &'r [String],
@@ -59,7 +59,8 @@ impl RouterService {
         &self,
         backend: &Backend,
         mut request: Box<InferenceRequest>,
-    ) -> Result<(Box<InferenceRequest>, Option<ExternalBackendRequest<'_>>), BackendError> {
+    ) -> Result<(Box<InferenceRequest>, Option<ExternalRequestRedactionState<'_>>), BackendError>
+    {
         let Some(destination) = self.external_destination(backend, &request) else {
             return Ok((request, None));
         };
@@ -77,8 +78,9 @@ impl RouterService {
             let redactor = Arc::clone(
                 self.redactor.as_ref().ok_or_else(|| refused("this node cannot redact secrets"))?,
             );
-            let redacted =
-                run_blocking(move || redact(&redactor, &mut request).map(|it| (request, Some(it))));
+            let redacted = run_blocking(move || {
+                redact_request_texts(&redactor, &mut request).map(|it| (request, Some(it)))
+            });
             (request, placeholders) = redacted
                 .await
                 .map_err(|error| refused(&format!("the request cannot be sent there: {error}")))?;
@@ -91,7 +93,7 @@ impl RouterService {
                 "the request contains secrets ({kinds}); remove them, or use a local model"
             )));
         }
-        let outbound = ExternalBackendRequest {
+        let outbound = ExternalRequestRedactionState {
             placeholders: placeholders.filter(|_| !redacted.is_empty()),
             egress: EgressRecord {
                 backend: name.to_owned(),
@@ -108,7 +110,9 @@ impl RouterService {
             is_json: request.form == InferenceRequestKind::Decision
                 || matches!(
                     request.format.as_deref(),
-                    Some(AnswerFormat::JsonObject | AnswerFormat::JsonSchema(_))
+                    Some(
+                        StructuredOutputFormat::JsonObject | StructuredOutputFormat::JsonSchema(_)
+                    )
                 ),
             is_reasoning_signed: backend.kind == "anthropic",
         };
@@ -118,7 +122,7 @@ impl RouterService {
 
 /// Redacts all texts of a request. Secrets are collected from all texts first, since a value identified by its label in
 /// one message may appear unlabelled in another.
-fn redact(
+fn redact_request_texts(
     redactor: &Redactor,
     request: &mut InferenceRequest,
 ) -> Result<RedactionPlaceholderMap, bizra_gates::redaction::RedactionError> {
@@ -137,9 +141,9 @@ fn redact(
 
 type BackendOutcome = Result<Result<GenerationResult, BackendError>, CallError>;
 
-impl ExternalBackendRequest<'_> {
+impl ExternalRequestRedactionState<'_> {
     /// Runs `generate` and restores the redacted values in its chunks and its result.
-    pub(super) async fn generate_and_restore<F: Future<Output = BackendOutcome>>(
+    pub(super) async fn generate_and_unredact<F: Future<Output = BackendOutcome>>(
         &mut self,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         generate: impl FnOnce(Option<mpsc::Sender<AnswerChunk>>) -> F,
@@ -195,7 +199,7 @@ impl ExternalBackendRequest<'_> {
             holds_text = is_text;
             held.push_str(&text);
             let restored = piece_of(
-                placeholders.drain_and_restore_secrets(&mut held, is_text && self.is_json),
+                placeholders.restore_secrets_in_stream(&mut held, is_text && self.is_json),
                 is_text,
             );
             for piece in before.into_iter().chain(restored) {
@@ -213,7 +217,7 @@ impl ExternalBackendRequest<'_> {
         }
         for call in &mut generated.calls {
             let mut restored = call.clone();
-            edit_json_text(&mut restored.arguments, &mut |_, text| {
+            edit_strings_in_serialized_json(&mut restored.arguments, &mut |_, text| {
                 *text = placeholders.restore(text, false)
             });
             // Checked with the real values, which may contain line breaks.

@@ -61,7 +61,7 @@ impl BackendModelListCache {
     /// caller must then refresh the lists.
     pub(super) fn find_cached_models(&self, name: &str) -> Option<Vec<Vec<ModelInfo>>> {
         let now = Instant::now();
-        self.refresh_peers(now);
+        self.refresh_peer_model_lists(now);
         let models = |seen: &Mutex<CachedBackendModelList>| {
             let seen = lock(seen);
             let is_recent = seen.at.is_some_and(|at| now.duration_since(at) <= AGE_MAX);
@@ -84,7 +84,7 @@ impl BackendModelListCache {
 
     /// Refreshes the cached model lists of federation members. This needs no network request, so it can be done every
     /// time.
-    fn refresh_peers(&self, now: Instant) {
+    fn refresh_peer_model_lists(&self, now: Instant) {
         for (backend, seen) in self.backends.iter().zip(self.seen.iter()) {
             if let BackendAddr::Peer(place) = &backend.addr {
                 *lock(seen) = CachedBackendModelList {
@@ -97,9 +97,12 @@ impl BackendModelListCache {
     }
 
     /// Returns each backend's model availability for a request that names no model.
-    pub(super) async fn availability(&self, deadline: Deadline) -> Vec<ModelAvailability> {
+    pub(super) async fn default_model_availability(
+        &self,
+        deadline: Deadline,
+    ) -> Vec<ModelAvailability> {
         let now = Instant::now();
-        self.refresh_peers(now);
+        self.refresh_peer_model_lists(now);
         let is_recent = |seen: &Mutex<CachedBackendModelList>| {
             lock(seen).at.is_some_and(|at| now.duration_since(at) <= DEFAULT_AGE_MAX)
         };

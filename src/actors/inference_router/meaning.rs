@@ -12,7 +12,7 @@ use bizra_domain::inference::{InferenceError, InferenceRequest};
 use bizra_gates::constitution::document::Enforcement;
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_gates::gate::meaning::{
-    ModerationScore, ModerationSettings, moderation_requests, parse_yes_probability,
+    ModerationScore, ModerationSettings, build_chunked_moderation_requests, parse_yes_probability,
 };
 use bizra_proof::digest::{Digest, domain_separated_digest};
 
@@ -31,7 +31,7 @@ const WINDOWS_MAX: usize = 4096;
 
 /// Moderation scores of recent text windows, by digest of model and request. Each turn of a conversation resends all
 /// earlier ones.
-pub(super) type MeaningCache = Mutex<HashMap<Digest, ModerationScore>>;
+pub(super) type ModerationScoreCache = Mutex<HashMap<Digest, ModerationScore>>;
 
 impl RouterService {
     /// Runs the moderation model on each text for which `settings` configures a moderation question, and adds the verdict
@@ -63,7 +63,7 @@ impl RouterService {
             if text.trim().is_empty() {
                 continue;
             }
-            let worst = match moderation_requests(question, &text) {
+            let worst = match build_chunked_moderation_requests(question, &text) {
                 Err(too_long) => Err(too_long),
                 Ok(requests) => {
                     match self.highest_moderation_score(settings, requests, caller, deadline).await

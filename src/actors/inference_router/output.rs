@@ -8,7 +8,7 @@ use bizra_domain::inference::{GenerationResult, InferenceRequest};
 use bizra_gates::gate::{ContentMetadata, GateInput};
 use bizra_gates::harm::{self, HarmCategory};
 use bizra_gates::ihsan::contract::OutputConstraint;
-use bizra_gates::ihsan::{BudgetedResource, ResourceUsageAndLimit};
+use bizra_gates::ihsan::{ResourceUsageAndLimit, ResponseUsageMetric};
 
 /// Maximum number of distinct secrets in an answer that are looked up in its conversation. The rest count as new.
 const SECRETS_MAX: usize = 1024;
@@ -40,14 +40,14 @@ impl AnswerForOutputGates<'_> {
                     ..ContentMetadata::default()
                 })
             });
-            ("calls", GateInput { facts, ..GateInput::text(decoded) })
+            ("calls", GateInput { facts, ..GateInput::from_plain_text(decoded) })
         });
         let thoughts = (!thoughts.trim().is_empty()).then(|| {
             let facts = Some(Box::new(ContentMetadata {
                 is_reasoning: true,
                 ..ContentMetadata::default()
             }));
-            ("thoughts", GateInput { facts, ..GateInput::text(thoughts.clone()) })
+            ("thoughts", GateInput { facts, ..GateInput::from_plain_text(thoughts.clone()) })
         });
         [("output", self.answer_text_gate_input())]
             .into_iter()
@@ -78,9 +78,9 @@ impl AnswerForOutputGates<'_> {
             contract: [OutputConstraint::TokensMax(max)].into_iter().chain(excludes).collect(),
             tokens: Some(used),
             budgets: vec![
-                ResourceUsageAndLimit { resource: BudgetedResource::Tokens, used, allowed: max },
+                ResourceUsageAndLimit { resource: ResponseUsageMetric::Tokens, used, allowed: max },
                 ResourceUsageAndLimit {
-                    resource: BudgetedResource::LatencyMs,
+                    resource: ResponseUsageMetric::LatencyMs,
                     used: millis(self.elapsed),
                     allowed: millis(self.allowed),
                 },
@@ -90,7 +90,7 @@ impl AnswerForOutputGates<'_> {
             ..ContentMetadata::default()
         };
         let facts = Some(Box::new(facts));
-        GateInput { facts, ..GateInput::text(generated.text.clone()) }
+        GateInput { facts, ..GateInput::from_plain_text(generated.text.clone()) }
     }
 }
 

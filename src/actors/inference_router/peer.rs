@@ -16,17 +16,18 @@ use bizra_domain::inference::task::{
 };
 
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelFootprint, ModelInfo,
-    Sampling, Tier, TimeoutStage, estimate,
+    AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelInfo, ModelMemoryFootprint,
+    SamplingParams, Tier, TimeoutStage, estimate,
 };
 use bizra_domain::model_store::SHARDS_MAX;
 use bizra_os::clock;
-use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerRoutingEntry, UnverifiedPeerAnswer};
+use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerAnswerToSpotCheck, PeerRoutingEntry};
 use bizra_p2p::{FRAME_BYTES_MAX, FrameStream, P2pError};
 use bizra_proof::answer::{AnswerPayload, INFERENCE};
 use bizra_proof::digest::{Digest, domain_separated_digest, sha256_hex};
 use bizra_proof::envelope::{
-    EnvelopeId, PAYLOAD_BYTES_MAX, ParentRef, VerifiedEnvelope, VerifyOptions, verify_and_parse,
+    EnvelopeId, PAYLOAD_BYTES_MAX, ParentEnvelopeRef, VerifiedEnvelope, VerifyOptions,
+    verify_and_parse,
 };
 use bizra_proof::identity::PublicKey;
 use serde_json::Value;
@@ -46,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeouts for an unresponsive member.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct MemberTimeouts {
+pub(super) struct PeerInferenceTimeouts {
     /// Maximum time without progress from the member's model.
     pub(super) progress: Duration,
     /// Maximum missed heartbeats mid-answer. Set only if another backend may be able to continue the stream.
@@ -85,7 +86,7 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
             .into_iter()
             .filter(|form| model.forms.iter().any(|name| name == form.as_str()))
             .collect(),
-        footprint: ModelFootprint::default(),
+        footprint: ModelMemoryFootprint::default(),
         is_demo: false,
         last_seen_ms: link.seen_ms,
         note: Some(format!("on {}", link.name)),
@@ -100,7 +101,7 @@ pub(super) async fn generate(
     request: &InferenceRequest,
     chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
     deadline: Deadline,
-    timeouts: MemberTimeouts,
+    timeouts: PeerInferenceTimeouts,
 ) -> Result<GenerationResult, BackendError> {
     let began = Instant::now();
     let Some(link) = slot.current_peer() else {
@@ -163,14 +164,14 @@ pub(super) async fn generate(
     let PeerAnswerAccumulator { text, thoughts, producer, first_token_at: first, vectors } =
         received;
     let submit = |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
-        if let (Some(model_digest), None) = (model_digest, answer.unsupported_reason(request)) {
-            let sampling = Sampling {
+        if let (Some(model_digest), None) = (model_digest, answer.uncheckable_reason(request)) {
+            let sampling = SamplingParams {
                 seed: request.sampling.seed.filter(|_| has_seed),
                 ..request.sampling.clone()
             };
             let (peer_id, request) =
                 (link.peer_id.clone(), InferenceRequest { sampling, ..request.clone() });
-            slot.submit_for_verification(UnverifiedPeerAnswer {
+            slot.queue_for_spot_check(PeerAnswerToSpotCheck {
                 peer_id,
                 request,
                 answer,
@@ -193,7 +194,7 @@ pub(super) async fn generate(
             return Err(error);
         }
     };
-    let streamed = StreamedParts {
+    let streamed = StreamedPeerAnswerContent {
         text: request.is_streamed.then_some(text),
         thoughts_hash: (!thoughts.is_empty())
             .then(|| domain_separated_digest(thoughts.as_bytes()).to_hex()),
@@ -204,7 +205,7 @@ pub(super) async fn generate(
     // Parses up to 2 MiB.
     let proven = run_blocking(move || verify_answer(&envelope, id, &key, &sent, &streamed));
     let (verified, payload, envelope) = proven.await.map_err(|reason| {
-        slot.report_bad_answer(InvalidPeerAnswer {
+        slot.report_invalid_answer(InvalidPeerAnswer {
             peer_id: link.peer_id.clone(),
             reason: reason.clone(),
         });
@@ -224,7 +225,7 @@ pub(super) async fn generate(
         sent_sha256,
         sampling: (has_standard_sampler && is_sampled)
             .then(|| Box::new(request.sampling.clone().with_engine_defaults())),
-        parent: Some(ParentRef {
+        parent: Some(ParentEnvelopeRef {
             id: verified.id,
             content_hash: *verified.content_hash.as_bytes(),
         }),
@@ -243,11 +244,12 @@ pub(super) async fn generate(
     }
     // The counts are the member's claim, and are charged to the caller.
     let prefix_bytes = request.prefix.as_ref().map_or(0, |it| it.len());
-    let output_max = estimate::answer_tokens_max(&generated.text, &generated.calls)
+    let output_max = estimate::answer_tokens_upper_bound(&generated.text, &generated.calls)
         + generated.reasoning.len()
         + prefix_bytes;
     let output_max = output_max.min(request.max_tokens);
-    generated.prompt_tokens = generated.prompt_tokens.min(estimate::prompt_tokens_max(request));
+    generated.prompt_tokens =
+        generated.prompt_tokens.min(estimate::prompt_tokens_upper_bound(request));
     generated.completion_tokens = generated.completion_tokens.min(output_max);
     Ok(generated)
 }
@@ -279,7 +281,7 @@ async fn wait_until_peer_leaves(slot: &PeerRoutingEntry) {
 }
 
 /// Sleeps `count` heartbeat intervals one by one, so that a stall of this node counts as only one.
-async fn sleep_heartbeats(count: u32) {
+async fn sleep_for_heartbeat_intervals(count: u32) {
     for _ in 0..count {
         tokio::time::sleep(WORK_HEARTBEAT).await;
     }
@@ -322,7 +324,7 @@ impl PeerAnswerAccumulator {
         request: &InferenceRequest,
         (place, link): (&PeerRoutingEntry, &AvailablePeer),
         chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
-        timeouts: MemberTimeouts,
+        timeouts: PeerInferenceTimeouts,
     ) -> Result<Value, BackendError> {
         let mut progress_at = Instant::now();
         loop {
@@ -399,7 +401,7 @@ impl PeerAnswerAccumulator {
             let next = tokio::select! {
                 biased;
                 next = timeout_at((progress_at + timeouts.progress).into(), frames.receive()) => next,
-                () = sleep_heartbeats(missed_max.unwrap_or(0)), if missed_max.is_some() => {
+                () = sleep_for_heartbeat_intervals(missed_max.unwrap_or(0)), if missed_max.is_some() => {
                     return Err(peer_left_error(link, &"it sends no heartbeats"));
                 }
             };
@@ -411,7 +413,7 @@ impl PeerAnswerAccumulator {
 
 /// The parts of an answer that a member sent before its envelope.
 #[derive(Clone, Default)]
-struct StreamedParts {
+struct StreamedPeerAnswerContent {
     /// The text, if the caller was shown it.
     text: Option<String>,
     thoughts_hash: Option<String>,
@@ -427,7 +429,7 @@ fn verify_answer(
     id: EnvelopeId,
     key: &PublicKey,
     request: &InferenceRequest,
-    streamed: &StreamedParts,
+    streamed: &StreamedPeerAnswerContent,
 ) -> Result<(VerifiedEnvelope, AnswerPayload, Vec<u8>), String> {
     // The id proves freshness, so the member's clock need not agree with ours.
     let made = envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
@@ -502,22 +504,28 @@ mod tests {
         let request =
             InferenceRequest::health_check_request(None, InferenceRequestKind::Chat).unwrap();
         let request = InferenceRequest { salt: Some(Salt([3; 16])), ..request };
-        let payload = json!({ "type": "inference", "prompt_hash": request.to_payload().prompt_hash, "text": "yes" });
+        let payload = json!({ "type": "inference", "prompt_hash": request.to_answer_payload().prompt_hash, "text": "yes" });
         let now = clock::now_ms();
         let honest = sealed(&member, ID, now, &payload);
-        let verify = |envelope: &Value, streamed: &StreamedParts| {
+        let verify = |envelope: &Value, streamed: &StreamedPeerAnswerContent| {
             verify_answer(envelope, ID, member.public_key(), &request, streamed)
         };
         let judge = |envelope: &Value, shown: Option<&str>| {
             verify(
                 envelope,
-                &StreamedParts { text: shown.map(str::to_owned), ..StreamedParts::default() },
+                &StreamedPeerAnswerContent {
+                    text: shown.map(str::to_owned),
+                    ..StreamedPeerAnswerContent::default()
+                },
             )
         };
         assert!(judge(&honest, Some("yes")).is_ok());
         let with_vectors = verify(
             &honest,
-            &StreamedParts { vectors_hash: Some("aa".into()), ..StreamedParts::default() },
+            &StreamedPeerAnswerContent {
+                vectors_hash: Some("aa".into()),
+                ..StreamedPeerAnswerContent::default()
+            },
         );
         assert!(with_vectors.unwrap_err().contains("embeddings received differ"));
         for skew_ms in [-3_600_000, 45_000] {
@@ -549,7 +557,11 @@ mod tests {
             assert!(
                 verify(
                     &honest,
-                    &StreamedParts { producer, thoughts_hash, ..StreamedParts::default() }
+                    &StreamedPeerAnswerContent {
+                        producer,
+                        thoughts_hash,
+                        ..StreamedPeerAnswerContent::default()
+                    }
                 )
                 .is_err()
             );

@@ -8,7 +8,7 @@ use bizra_domain::inference::route::{self, ModelAvailability, RouteCandidate, Ro
 use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
-use bizra_domain::ledger::{LOCAL, Usage, UsageEstimate};
+use bizra_domain::ledger::{LOCAL, UsageCounters, UsageUpperBound};
 use bizra_domain::rate::ClientIdentity;
 
 use crate::actors::inference_router::{
@@ -77,7 +77,10 @@ impl RouterService {
                 self.resolve_model_per_backend(model, wants_pool, deadline).await,
                 vec![ModelAvailability::Available; backends.len()],
             ),
-            None => (vec![Vec::new(); backends.len()], self.listing.availability(deadline).await),
+            None => (
+                vec![Vec::new(); backends.len()],
+                self.listing.default_model_availability(deadline).await,
+            ),
         };
         let (away, members) = (self.unreachable_members(), self.accounts.allowed_peers(client));
         let is_alone = away.is_empty() && !request.is_from_peer;
@@ -158,8 +161,10 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<String, InferenceError> {
         let (backends, members) = (self.pool.backends(), self.accounts.allowed_peers(client));
-        let (lists, stocks) =
-            (self.listing.refresh(deadline).await, self.listing.availability(deadline).await);
+        let (lists, stocks) = (
+            self.listing.refresh(deadline).await,
+            self.listing.default_model_availability(deadline).await,
+        );
         let has_own = backends.iter().zip(stocks).any(|(backend, stock)| {
             backend.tier != Tier::Pool
                 && matches!(stock, ModelAvailability::Available | ModelAvailability::Unavailable)
@@ -202,7 +207,7 @@ impl RouterService {
         client: ClientIdentity,
         members: Option<&[String]>,
     ) -> bool {
-        backend.addr.is_allowed(request, self.pool.rules(), members)
+        backend.addr.is_allowed_for_request(request, self.pool.rules(), members)
             && !(request.is_from_peer && backend.tier == Tier::Pool)
             && (backend.is_shared || !matches!(client, ClientIdentity::Member(_)))
     }
@@ -233,11 +238,11 @@ impl RouterService {
             });
         };
         // Costs no tokens, but counts as a request and requires a key with budget left.
-        let demand = UsageEstimate { model: None, input_max: 0, output_max: 1 };
+        let demand = UsageUpperBound { model: None, input_max: 0, output_max: 1 };
         self.accounts
             .reserve_token_budget(client, demand)
             .await?
-            .create_usage_charge(LOCAL, &found.name, Usage::default())
+            .create_usage_charge(LOCAL, &found.name, UsageCounters::default())
             .mark_charge_persisted();
         let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
         let outcome = match backend.map(|it| &it.addr) {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bizra_domain::inference::admission::{AdmissionController, QueueTicket};
 use bizra_domain::inference::affinity::{ConversationPrefixHash, SessionAffinity};
-use bizra_domain::inference::breaker::{BreakerChange, BreakerStatus, CircuitBreakerRegistry};
+use bizra_domain::inference::breaker::{BreakerStatus, BreakerTransition, CircuitBreakerRegistry};
 use bizra_domain::inference::fairness::RecentClientUsage;
 use bizra_domain::inference::retry::RetryBudget;
 use bizra_domain::inference::route::BackendLoad;
@@ -113,7 +113,7 @@ impl BackendPool {
         let backend_state = |backend: &Backend| {
             let (parallel, waiting_max) = (backend.parallel, rules.waiting_max);
             BackendQueueState {
-                admission: AdmissionController::new(admission::AdmissionRules {
+                admission: AdmissionController::new(admission::AdmissionLimits {
                     parallel,
                     waiting_max,
                 }),
@@ -140,7 +140,7 @@ impl BackendPool {
         let pool = Self(Arc::new(inner));
         for backend in pool.backends().iter().filter(|backend| !backend.addr.is_vacant_peer_slot())
         {
-            pool.meter().init_backend(backend.addr.name());
+            pool.meter().init_backend_series(backend.addr.name());
         }
         pool.update_gauges();
         // Update the gauges on scrape, not on every request.
@@ -210,7 +210,7 @@ impl BackendPool {
 
     /// Waits for a permit to call the backend at `index`. While the request is queued, `on_wait` is called about once
     /// per second with the number of requests ahead of it.
-    pub(super) async fn admit(
+    pub(super) async fn acquire_call_permit(
         &self,
         index: usize,
         hold: &TokenBudgetHold,
@@ -355,7 +355,7 @@ impl BackendPool {
                 is_shared: backend.is_shared,
                 breaker: known.breakers.status(index, now).as_str(),
                 parallel: backend_state.admission.concurrency_limit(),
-                running: backend_state.admission.running(),
+                running: backend_state.admission.running_count(),
                 queued: backend_state.admission.queued_count(),
                 first_token_p50: backend_state.first_tokens.percentile(50),
                 first_token_p95: backend_state.first_tokens.percentile(95),
@@ -379,25 +379,29 @@ impl BackendPool {
             state.is_exported |= !backend.addr.is_vacant_peer_slot();
             if state.is_exported {
                 let name = backend.addr.name();
-                self.meter().set_load(
+                self.meter().set_running_and_queued_counts(
                     name,
-                    state.admission.running(),
+                    state.admission.running_count(),
                     state.admission.queued_count(),
                 );
-                self.meter().set_breaker(name, breakers.status(index, self.now()).as_str(), states);
+                self.meter().set_circuit_breaker_state(
+                    name,
+                    breakers.status(index, self.now()).as_str(),
+                    states,
+                );
             }
         }
     }
 
-    fn publish_breaker_change(&self, index: usize, change: BreakerChange) {
+    fn publish_breaker_change(&self, index: usize, change: BreakerTransition) {
         let backend = self.name(index).to_owned();
         let event = match change {
-            BreakerChange::Opened(pause) => {
+            BreakerTransition::Opened(pause) => {
                 let seconds = pause.as_secs();
                 warn!(actor = NAME, backend, seconds, "backend is failing; circuit breaker opened");
                 InferenceEvent::BreakerOpened { backend, seconds }
             }
-            BreakerChange::Closed => {
+            BreakerTransition::Closed => {
                 info!(actor = NAME, backend, "backend recovered; circuit breaker closed");
                 InferenceEvent::BreakerClosed { backend }
             }
@@ -469,7 +473,7 @@ impl Drop for BackendPermit {
 #[derive(Debug)]
 pub(super) struct BackendCallPermit {
     slot: BackendPermit,
-    pass: Option<breaker::BreakerPermit>,
+    pass: Option<breaker::KeyedBreakerPermit>,
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,
     began: Instant,

@@ -5,7 +5,8 @@ use bizra_domain::inference::continuation::AnswerSegment;
 use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
 use bizra_domain::inference::{
-    BackendAttempt, GenerationResult, InferenceError, InferenceRequest, Tier, is_direct_answer,
+    BackendAttempt, GenerationResult, InferenceError, InferenceRequest, Tier,
+    is_first_attempt_edge_answer,
 };
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_os::clock;
@@ -23,7 +24,7 @@ const TOKEN_TEXTS_MAX: usize = 32_768;
 
 /// Inputs for building the envelope of an answer or a refusal.
 #[derive(Debug)]
-pub(super) struct EnvelopeInputs<'a> {
+pub(super) struct AnswerEnvelopeInputs<'a> {
     pub(super) request_id: &'a str,
     /// Envelope id, if the requester chose one; otherwise a random id is used.
     pub(super) id: Option<EnvelopeId>,
@@ -43,10 +44,10 @@ pub(super) struct AnswerRoute<'a> {
     pub(super) parts: &'a [AnswerSegment],
 }
 
-impl EnvelopeInputs<'_> {
+impl AnswerEnvelopeInputs<'_> {
     /// Builds the unsigned envelope of an answer. Its id and timestamp are fixed here, so that sealing can be retried
     /// idempotently. `receipts` name the parts of the request and the answer that the gates checked.
-    pub(super) fn answer_draft<'r>(
+    pub(super) fn answer_envelope_draft<'r>(
         &self,
         route: &AnswerRoute<'_>,
         receipts: impl Iterator<Item = &'r (&'static str, GateCheckReceipt)> + Clone,
@@ -61,7 +62,7 @@ impl EnvelopeInputs<'_> {
             (!generated.logprobs.is_empty()).then(|| logprobs_digest(&generated.logprobs));
         let logprobs =
             logprobs.transpose().map_err(|error| InferenceError::Failed(error.to_string()))?;
-        let is_direct = is_direct_answer(route.tier, route.attempts);
+        let is_direct = is_first_attempt_edge_answer(route.tier, route.attempts);
         // The gates read the text and the calls, so tokens that spell anything else are left out.
         let has_tokens = generated.token_texts.len() <= TOKEN_TEXTS_MAX
             && token_texts_match(&generated.token_texts, &generated.text, &generated.calls);
@@ -86,7 +87,12 @@ impl EnvelopeInputs<'_> {
             completion_tokens: Some(generated.completion_tokens),
             tokens_estimated: generated.is_estimated,
             finish_reason: Some(generated.finish_reason.as_str().to_owned()),
-            parts: route.parts.iter().filter(|_| route.parts.len() > 1).map(to_part).collect(),
+            parts: route
+                .parts
+                .iter()
+                .filter(|_| route.parts.len() > 1)
+                .map(segment_to_answer_part)
+                .collect(),
             ..self.common_payload()
         };
         let gates = receipts.map(|(name, receipt)| (*name, json!(receipt.summary()))).collect();
@@ -96,7 +102,10 @@ impl EnvelopeInputs<'_> {
 
     /// Builds the unsigned envelope of an answer that the gates refused. `receipt` has the hash of the refused text, but
     /// not the text.
-    pub(super) fn refusal_draft(&self, receipt: &Value) -> Result<EnvelopeDraft, InferenceError> {
+    pub(super) fn refusal_envelope_draft(
+        &self,
+        receipt: &Value,
+    ) -> Result<EnvelopeDraft, InferenceError> {
         let constitution = serde_json::from_value(receipt["constitution"].clone());
         let constitution =
             constitution.map_err(|error| InferenceError::Failed(error.to_string()))?;
@@ -115,7 +124,7 @@ impl EnvelopeInputs<'_> {
             model: generated.model.clone(),
             served_model: generated.served_model.clone(),
             egress: self.egress.iter().map(salted).collect(),
-            ..request.to_payload()
+            ..request.to_answer_payload()
         };
         payload.parameters.model.take_if(|name| *name == payload.model);
         payload
@@ -147,7 +156,7 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], InferenceError> 
     Ok(bytes)
 }
 
-fn to_part(segment: &AnswerSegment) -> AnswerPart {
+fn segment_to_answer_part(segment: &AnswerSegment) -> AnswerPart {
     let AnswerSegment { tier, backend, node_id, producer, text_bytes, reasoning_bytes } =
         segment.clone();
     AnswerPart {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_backends::models::plan::PeerModelSource;
 use bizra_domain::gossip::wire::{COPY_PROTOCOL, ModelCopyChunk, ModelCopyRequest};
-use bizra_domain::model_store::index::{ModelRecord, sanitize_text};
+use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
 use bizra_domain::model_store::{ModelName, Sha256};
 use bizra_p2p::FrameStream;
 use bizra_p2p::link::{AvailablePeer, PeerRoutingEntry};
@@ -66,7 +66,7 @@ impl PeerModelSource for ModelSourcePeers {
                             return Ok((link.name.clone(), *record));
                         }
                         Ok((ModelCopyChunk::Refused(reason), _)) | Err(reason) => {
-                            sanitize_text(&reason)
+                            truncate_and_blank_control_chars(&reason)
                         }
                         Ok(_) => "unexpected response".to_owned(),
                     };

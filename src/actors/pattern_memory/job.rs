@@ -2,7 +2,7 @@
 
 use bizra_domain::federation::ProposalId;
 use bizra_domain::pattern::feedback::PatternFeedback;
-use bizra_domain::pattern::table::{PatternLearnResult, PatternSubmitOutcome, PatternTable};
+use bizra_domain::pattern::table::{PatternInsertReport, PatternSubmitOutcome, PatternTable};
 use bizra_domain::pattern::{PatternConsensusAcceptance, PatternDraft, PatternError, PatternId};
 
 use crate::messages::addr::Reply;
@@ -30,7 +30,7 @@ pub(super) enum PatternWriteJob {
 }
 
 /// Result of learning each text in a batch.
-type PatternLearnResults = Vec<Result<PatternLearnResult, PatternError>>;
+type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
 #[derive(Clone, Debug)]
@@ -68,7 +68,7 @@ impl PatternWriteJob {
     pub(super) fn apply(&self, table: &mut PatternTable, now_ms: i64) -> PatternJobOutcome {
         match self {
             Self::Learn { lessons, .. } => {
-                let learn = |lesson| table.learn(lesson, now_ms);
+                let learn = |lesson| table.insert_or_merge(lesson, now_ms);
                 PatternJobOutcome::Learned(lessons.iter().map(learn).collect())
             }
             Self::Change { id, change, .. } => {
@@ -77,7 +77,7 @@ impl PatternWriteJob {
                     PatternChange::Feedback(opinion) => table
                         .apply_feedback(*id, opinion, now_ms)
                         .map(|(pattern, is_counted)| PatternChangeResult { pattern, is_counted }),
-                    PatternChange::Pin(is_pinned) => table.pin(*id, *is_pinned).map(counted),
+                    PatternChange::Pin(is_pinned) => table.set_pinned(*id, *is_pinned).map(counted),
                     PatternChange::Forget => table.forget(*id).map(counted),
                     PatternChange::Propose(proposal) => {
                         table.mark_proposed(*id, *proposal, now_ms).map(counted)
@@ -138,11 +138,11 @@ impl PatternWriteJob {
 }
 
 fn publish_learn_outcome(
-    learned: &Result<PatternLearnResult, PatternError>,
+    learned: &Result<PatternInsertReport, PatternError>,
     meter: &PatternMeter,
     events: &EventBus,
 ) {
-    let Ok(PatternLearnResult { pattern, learning, evicted, .. }) = learned else {
+    let Ok(PatternInsertReport { pattern, learning, evicted, .. }) = learned else {
         return meter.record_learn_outcome("refused");
     };
     let publish = |event| events.publish(Event::Pattern(event));

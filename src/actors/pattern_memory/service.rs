@@ -21,7 +21,7 @@ use bizra_domain::pattern::{
     BATCH_MAX, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternPagination,
     PatternWithContent,
 };
-use bizra_store::{PatternLoadStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
+use bizra_store::{PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -291,7 +291,7 @@ impl PatternService {
             ledger = kept;
             let written = match batch {
                 None => {
-                    self.complete_all(done, outcomes);
+                    self.publish_and_reply_to_jobs(done, outcomes);
                     break;
                 }
                 Some(Ok(batch)) => self.parts.store.write_patterns(batch).await,
@@ -300,8 +300,8 @@ impl PatternService {
             match written {
                 Ok(PatternWriteOutcome::Done) => {
                     ledger.commit(revision);
-                    self.publish_view(&ledger);
-                    self.complete_all(done, outcomes);
+                    self.publish_table_snapshot(&ledger);
+                    self.publish_and_reply_to_jobs(done, outcomes);
                     break;
                 }
                 Ok(PatternWriteOutcome::Conflict(kept)) => {
@@ -343,7 +343,11 @@ impl PatternService {
         jobs
     }
 
-    fn complete_all(&self, jobs: Vec<(u64, PatternWriteJob)>, outcomes: Vec<PatternJobOutcome>) {
+    fn publish_and_reply_to_jobs(
+        &self,
+        jobs: Vec<(u64, PatternWriteJob)>,
+        outcomes: Vec<PatternJobOutcome>,
+    ) {
         for ((_, job), outcome) in jobs.into_iter().zip(outcomes) {
             job.publish_and_reply(outcome, &self.parts.meter, &self.parts.events);
         }
@@ -356,7 +360,7 @@ impl PatternService {
     }
 
     /// Replaces the snapshot that readers see with the persisted state of the pattern table.
-    fn publish_view(&self, table: &PatternTable) {
+    fn publish_table_snapshot(&self, table: &PatternTable) {
         let view = table.snapshot();
         self.parts.meter.set_stored_count_and_bytes(view.held.patterns, view.held.bytes);
         self.view.store(Arc::new(view));
@@ -376,9 +380,9 @@ impl PatternService {
             );
             loaded = self.try_load_patterns().await?;
         }
-        let (mut ledger, PatternLoadStatus { revision, .. }) = loaded;
+        let (mut ledger, PatternTablesStatus { revision, .. }) = loaded;
         ledger.commit(revision);
-        self.publish_view(&ledger);
+        self.publish_table_snapshot(&ledger);
         let patterns = ledger.snapshot().held.patterns;
         if patterns > 0 {
             let elapsed_ms = began.elapsed().as_millis();
@@ -387,12 +391,12 @@ impl PatternService {
         Ok(ledger)
     }
 
-    async fn try_load_patterns(&self) -> Result<(PatternTable, PatternLoadStatus), StoreError> {
+    async fn try_load_patterns(&self) -> Result<(PatternTable, PatternTablesStatus), StoreError> {
         let bounds = self.parts.bounds;
         let load = move |store: &Store| {
             let mut ledger = PatternTable::new(bounds);
             let loaded = store.load_patterns(|pattern, unit| {
-                ledger.restore(pattern, unit).map_err(|error| error.to_string())
+                ledger.load_persisted_pattern(pattern, unit).map_err(|error| error.to_string())
             })?;
             Ok((ledger, loaded))
         };

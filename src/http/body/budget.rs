@@ -8,21 +8,24 @@ use bizra_domain::rate::ClientIdentity;
 /// Per-client accounting of the bytes of large bodies in flight. Small bodies are bounded by the request limit and are
 /// not counted, so large ones cannot starve them.
 #[derive(Debug)]
-pub(in crate::http) struct BodyBudget {
+pub(in crate::http) struct BodyMemoryLimiter {
     bytes_max: usize,
     /// Reserved bytes by client. Clients with none have no entry.
     held: Mutex<HashMap<ClientIdentity, usize>>,
 }
 
-impl BodyBudget {
+impl BodyMemoryLimiter {
     pub(in crate::http) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, held: Mutex::default() })
     }
 
     /// Creates a reservation of zero bytes in the shared memory budget for a request body from `client`. It grows as
     /// the body is read.
-    pub(in crate::http) fn permit(self: &Arc<Self>, client: ClientIdentity) -> BodyPermit {
-        BodyPermit { budget: Arc::clone(self), client, bytes: 0 }
+    pub(in crate::http) fn new_empty_permit(
+        self: &Arc<Self>,
+        client: ClientIdentity,
+    ) -> BodyMemoryPermit {
+        BodyMemoryPermit { budget: Arc::clone(self), client, bytes: 0 }
     }
 
     fn lock_reservations(&self) -> MutexGuard<'_, HashMap<ClientIdentity, usize>> {
@@ -30,15 +33,15 @@ impl BodyBudget {
     }
 }
 
-/// One body's share of the [`BodyBudget`], released on drop.
+/// One body's share of the [`BodyMemoryLimiter`], released on drop.
 #[derive(Debug)]
-pub(in crate::http) struct BodyPermit {
-    budget: Arc<BodyBudget>,
+pub(in crate::http) struct BodyMemoryPermit {
+    budget: Arc<BodyMemoryLimiter>,
     client: ClientIdentity,
     bytes: usize,
 }
 
-impl BodyPermit {
+impl BodyMemoryPermit {
     /// Grows the reservation to `bytes`. Returns false if that would exceed the budget, or half of it for this client.
     /// Never waits, because bodies with partial reservations could deadlock.
     pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
@@ -58,7 +61,7 @@ impl BodyPermit {
     }
 }
 
-impl Drop for BodyPermit {
+impl Drop for BodyMemoryPermit {
     fn drop(&mut self) {
         if !self.is_empty() {
             self.budget.lock_reservations().retain(|client, own| {

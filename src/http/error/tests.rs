@@ -29,12 +29,12 @@ fn every_error_has_its_status_and_code() {
         (IdentityError::Label.into(), 400, "INVALID_LABEL"),
         (IdentityError::Batch { max: 1 }.into(), 400, "BATCH_TOO_LARGE"),
         (IdentityError::Store(text()).into(), 500, "KEYSTORE_FAILED"),
-        (ModelsError::Unknown(text()).into(), 404, "UNKNOWN_MODEL"),
-        (ModelsError::Conflict(text()).into(), 409, "MODEL_CONFLICT"),
-        (ModelsError::DiskFull(text()).into(), 507, "DISK_FULL"),
-        (ModelsError::Full { waiting_max: 1 }.into(), 503, "PULLS_FULL"),
-        (ModelsError::Cancelled.into(), 504, "TIMEOUT"),
-        (ModelsError::Failed(text()).into(), 500, "MODELS_FAILED"),
+        (ModelStoreOperationError::Unknown(text()).into(), 404, "UNKNOWN_MODEL"),
+        (ModelStoreOperationError::Conflict(text()).into(), 409, "MODEL_CONFLICT"),
+        (ModelStoreOperationError::DiskFull(text()).into(), 507, "DISK_FULL"),
+        (ModelStoreOperationError::Full { waiting_max: 1 }.into(), 503, "PULLS_FULL"),
+        (ModelStoreOperationError::Cancelled.into(), 504, "TIMEOUT"),
+        (ModelStoreOperationError::Failed(text()).into(), 500, "MODELS_FAILED"),
         (SealError::Invalid(text()).into(), 400, "INVALID_ENVELOPE"),
         (SealError::Unavailable(text()).into(), 503, "ENVELOPE_UNAVAILABLE"),
         (SealError::Full(text()).into(), 507, "DISK_FULL"),
@@ -113,7 +113,7 @@ fn internal_reasons_are_logged_and_not_exposed() {
         ApiError::from(InferenceError::Failed(secret.clone())),
         ApiError::internal(secret.clone()),
     ] {
-        assert_eq!(error.internal_reason(), Some(secret.as_str()));
+        assert_eq!(error.log_only_reason(), Some(secret.as_str()));
         assert!(!error.to_json("id").to_string().contains("node.key"));
     }
 }
@@ -123,7 +123,7 @@ fn an_error_has_its_four_keys_whatever_else_it_has() {
     let mut extra = Map::new();
     extra.insert("status".into(), json!("unhealthy"));
     extra.insert("code".into(), json!("overwritten"));
-    let json = ApiError::timeout().with_extra(extra).to_json("id");
+    let json = ApiError::timeout().with_extra_body_fields(extra).to_json("id");
     assert_eq!(
         json,
         json!({

@@ -11,29 +11,29 @@ use serde_json::{Value, json};
 
 use crate::http::error::ApiError;
 use crate::http::error_shape;
-use crate::http::generation::{FinishedAnswer, ResponseEncoder, sse_event};
+use crate::http::generation::{AnswerWithRequestChanges, ResponseEncoder, sse_event};
 use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::parameters::OpenAiParameters;
+use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::shape::{
-    CompletionEndpoint, CompletionResponseFields, OpenAiProof, OpenAiUsage, build_response,
-    now_unix_s,
+    BizraResponseMetadata, CompletionEndpoint, CompletionResponseFields, OpenAiUsage,
+    build_response, now_unix_s,
 };
 use crate::http::openai::tools::OpenAiToolCall;
-use crate::http::openai::use_openai_field_path;
 
 /// Sentinel event that ends the stream.
 const DONE: &str = "data: [DONE]\n\n";
 
 #[derive(Serialize)]
-struct FinalChunkWithProof {
+struct FinalChunkWithMetadata {
     #[serde(flatten)]
     chunk: Value,
-    bizra: OpenAiProof,
+    bizra: BizraResponseMetadata,
 }
 
 /// Encodes an answer as OpenAI completion chunks or as a single response.
 #[derive(Debug)]
-pub(in crate::http) struct ChunkEncoder {
+pub(in crate::http) struct OpenAiCompletionEncoder {
     endpoint: CompletionEndpoint,
     id: String,
     created_s: u64,
@@ -43,7 +43,7 @@ pub(in crate::http) struct ChunkEncoder {
     prompt: String,
 }
 
-impl ChunkEncoder {
+impl OpenAiCompletionEncoder {
     /// Creates an encoder for a request with these parameters.
     pub(super) fn new(endpoint: CompletionEndpoint, parameters: &OpenAiParameters) -> Self {
         let (model, has_usage) = (parameters.model().to_owned(), parameters.wants_usage_chunk());
@@ -87,8 +87,8 @@ impl ChunkEncoder {
     }
 }
 
-impl ResponseEncoder for ChunkEncoder {
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+impl ResponseEncoder for OpenAiCompletionEncoder {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         let mut parts = CompletionResponseFields::from(finished);
         parts.text.insert_str(0, &self.prompt);
         JsonText::from_serializable(&build_response(self.endpoint, parts))
@@ -132,7 +132,7 @@ impl ResponseEncoder for ChunkEncoder {
         )
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         let parts = CompletionResponseFields::from(finished);
         let usage = json!(OpenAiUsage::from(&parts));
         self.model = parts.model;
@@ -151,7 +151,10 @@ impl ResponseEncoder for ChunkEncoder {
         last["system_fingerprint"] = parts.fingerprint.clone().into();
         events.push_str(&sse_event(
             None,
-            &JsonText::from_serializable(&FinalChunkWithProof { chunk: last, bizra: parts.proof }),
+            &JsonText::from_serializable(&FinalChunkWithMetadata {
+                chunk: last,
+                bizra: parts.proof,
+            }),
         ));
         if self.has_usage {
             let mut end = self.chunk_json(json!([]));
@@ -167,6 +170,6 @@ impl ResponseEncoder for ChunkEncoder {
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {
-        use_openai_field_path(error, self.endpoint)
+        rewrite_error_path_for_openai(error, self.endpoint)
     }
 }

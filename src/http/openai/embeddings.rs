@@ -52,9 +52,9 @@ pub(in crate::http) struct OpenAiEmbeddings {
     /// Model that computed the embeddings.
     model: String,
     /// Token usage.
-    usage: EncoderTokenUsage,
+    usage: EmbedOrRerankUsage,
     /// Vendor field with the model digest and the id of the signed envelope that covers the embeddings.
-    bizra: EncoderResponseMetadata,
+    bizra: EmbedOrRerankMetadata,
 }
 
 /// The L2-normalized vector of one input.
@@ -66,14 +66,14 @@ pub(in crate::http) struct OpenAiEmbedding {
     /// Position of the input.
     index: usize,
     /// The vector.
-    embedding: EncodedVector,
+    embedding: FloatsOrBase64Embedding,
 }
 
 /// Vector as an array of numbers, or as base64 of little-endian 32-bit floats.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiVector, examples(json!([0.6, -0.8])))]
 #[serde(untagged)]
-pub(in crate::http) enum EncodedVector {
+pub(in crate::http) enum FloatsOrBase64Embedding {
     Numbers(Vec<f32>),
     Base64(String),
 }
@@ -81,7 +81,7 @@ pub(in crate::http) enum EncodedVector {
 /// Token usage, including special tokens and excluding truncated ones.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = TaskUsage)]
-pub(in crate::http) struct EncoderTokenUsage {
+pub(in crate::http) struct EmbedOrRerankUsage {
     /// Number of tokens in all inputs.
     prompt_tokens: usize,
     /// Equal to `prompt_tokens`.
@@ -91,7 +91,7 @@ pub(in crate::http) struct EncoderTokenUsage {
 /// Vendor metadata of an embeddings or rerank response: model digest, truncation, and the id of the signed envelope.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = TaskDetails)]
-pub(in crate::http) struct EncoderResponseMetadata {
+pub(in crate::http) struct EmbedOrRerankMetadata {
     /// Digest of the model, if its backend reports one. Only vectors of the same model are comparable.
     #[schema(required)]
     model_digest: Option<String>,
@@ -103,14 +103,14 @@ pub(in crate::http) struct EncoderResponseMetadata {
     envelope_id: String,
 }
 
-impl From<&SealedAnswer> for EncoderTokenUsage {
+impl From<&SealedAnswer> for EmbedOrRerankUsage {
     fn from(answer: &SealedAnswer) -> Self {
         let tokens = answer.generated.prompt_tokens;
         Self { prompt_tokens: tokens, total_tokens: tokens }
     }
 }
 
-impl From<&SealedAnswer> for EncoderResponseMetadata {
+impl From<&SealedAnswer> for EmbedOrRerankMetadata {
     fn from(SealedAnswer { generated, envelope, .. }: &SealedAnswer) -> Self {
         Self {
             model_digest: generated.model_digest.clone(),
@@ -138,18 +138,18 @@ pub(in crate::http) async fn create(
     generation: GenerationRequestContext,
     JsonBody(request): JsonBody<EmbeddingsRequest>,
 ) -> Result<Json<OpenAiEmbeddings>, ApiError> {
-    let encode: fn(EncoderOutputVector) -> EncodedVector = match request.encoding_format.as_deref()
-    {
-        None | Some("float") => |vector| EncodedVector::Numbers(vector.0),
-        Some("base64") => |vector| EncodedVector::Base64(vector.to_base64()),
-        Some(_) => {
-            return Err(bad_request_at_json_path(
-                "UNSUPPORTED_VALUE",
-                "encoding_format",
-                "encoding_format must be float or base64",
-            ));
-        }
-    };
+    let encode: fn(EncoderOutputVector) -> FloatsOrBase64Embedding =
+        match request.encoding_format.as_deref() {
+            None | Some("float") => |vector| FloatsOrBase64Embedding::Numbers(vector.0),
+            Some("base64") => |vector| FloatsOrBase64Embedding::Base64(vector.to_base64()),
+            Some(_) => {
+                return Err(bad_request_at_json_path(
+                    "UNSUPPORTED_VALUE",
+                    "encoding_format",
+                    "encoding_format must be float or base64",
+                ));
+            }
+        };
     let inputs = parse_inputs(request.input, "input")?;
     // OpenAI rejects empty inputs; Ollama accepts them.
     if let Some(index) = inputs.iter().position(String::is_empty) {
@@ -197,7 +197,7 @@ impl EmbeddingOptions {
         let dimensions = dimensions.transpose()?;
         let task =
             EmbedOrRerankInput { query: None, inputs, truncate: self.truncate != Some(false) };
-        let mut answer = generation.run_encoder_task(&task, self.model, load, place).await?;
+        let mut answer = generation.run_embed_or_rerank(&task, self.model, load, place).await?;
         for vector in &mut answer.generated.vectors {
             match (dimensions, vector.0.len()) {
                 (Some(wanted), width) if wanted > width => {

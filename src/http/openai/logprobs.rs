@@ -12,7 +12,7 @@ use crate::http::error::{ApiError, invalid_field};
 /// Log probability options of a chat request.
 #[derive(Clone, Copy, Debug, Default, Deserialize, ToSchema)]
 #[schema(as = OpenAiChatLogprobs, examples(json!({ "logprobs": true, "top_logprobs": 2 })))]
-pub(in crate::http) struct ChatLogprobs {
+pub(in crate::http) struct ChatLogprobOptions {
     /// Whether to return the log probability of each generated token.
     logprobs: Option<bool>,
     /// Number of most likely tokens to return per position. Requires `logprobs`.
@@ -20,7 +20,7 @@ pub(in crate::http) struct ChatLogprobs {
     top_logprobs: Option<i64>,
 }
 
-impl ChatLogprobs {
+impl ChatLogprobOptions {
     /// Copies these log probability options into the unvalidated request `raw`.
     ///
     /// # Errors
@@ -153,8 +153,8 @@ mod tests {
     #[test]
     fn top_logprobs_without_logprobs_is_rejected() {
         let read = |logprobs, top_logprobs| {
-            let raw =
-                ChatLogprobs { logprobs, top_logprobs }.apply_to(RawInferenceRequest::default());
+            let raw = ChatLogprobOptions { logprobs, top_logprobs }
+                .apply_to(RawInferenceRequest::default());
             raw.map(|raw| raw.top_logprobs).map_err(|error| error.details().unwrap().to_owned())
         };
         for (logprobs, top, expected) in [

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 use crate::http::body::deserialize_value;
 use crate::http::error::{ApiError, bad_request_at_json_path};
-use crate::http::generation::ParsedRequest;
+use crate::http::generation::ParsedGenerationRequest;
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionEndpoint;
 use crate::http::openapi::forms::SubjectText;
@@ -27,7 +27,7 @@ pub(in crate::http) struct OpenAiParameters {
     #[schema(minimum = 1, maximum = 8)]
     n: Option<i64>,
     /// Options specific to this server, which are not part of the OpenAI API.
-    bizra: Option<VendorOptions>,
+    bizra: Option<BizraRequestExtensions>,
 }
 
 /// OpenAI's `stream_options`: whether a stream ends with a token usage chunk.
@@ -41,7 +41,7 @@ pub(in crate::http) struct StreamOptions {
 /// Vendor extensions in the `bizra` field of a request.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[schema(as = OpenAiVendor, examples(json!({ "tier": "edge" })))]
-pub(in crate::http) struct VendorOptions {
+pub(in crate::http) struct BizraRequestExtensions {
     /// Subject (user name) whose stored preferences are appended to the system prompt. Chat only.
     #[schema(value_type = Option<SubjectText>)]
     preferences_of: Option<String>,
@@ -62,7 +62,10 @@ impl OpenAiParameters {
     ///
     /// # Errors
     /// 400 for an invalid value, 422 for a wrong type; both name the parameter.
-    pub(super) fn read(body: &Value, endpoint: CompletionEndpoint) -> Result<Self, ApiError> {
+    pub(super) fn from_request_body(
+        body: &Value,
+        endpoint: CompletionEndpoint,
+    ) -> Result<Self, ApiError> {
         let parameters: Self = deserialize_value(body)?;
         if endpoint == CompletionEndpoint::Completion && parameters.preference_subject().is_some() {
             let error = "preferences_of is only supported for chat completions, because text \
@@ -109,11 +112,11 @@ impl OpenAiParameters {
     }
 
     /// Combines these parameters with the prompt in `raw` into a generation request.
-    pub(super) fn into_request(self, raw: RawInferenceRequest) -> ParsedRequest {
+    pub(super) fn into_request(self, raw: RawInferenceRequest) -> ParsedGenerationRequest {
         let count = self.choice_count().unwrap_or(1);
         let preferences_of = self.bizra.and_then(|bizra| bizra.preferences_of);
         let preferences_of = preferences_of.map(|subject| (PREFERENCES_OF, subject));
-        let asked = ParsedRequest::with_compat_defaults(raw, self.model, self.stream);
-        ParsedRequest { preferences_of, count, ..asked }
+        let asked = ParsedGenerationRequest::with_compat_defaults(raw, self.model, self.stream);
+        ParsedGenerationRequest { preferences_of, count, ..asked }
     }
 }

@@ -10,21 +10,21 @@ use crate::http::body::deserialize_value;
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::history::{
-    HistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
+    ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
     UnreadableContentSubstitutions, trailing_user_message_index,
 };
-use crate::http::openai::logprobs::{ChatLogprobs, CompletionLogprobOptions};
+use crate::http::openai::logprobs::{ChatLogprobOptions, CompletionLogprobOptions};
 use crate::http::openai::parameters::OpenAiParameters;
+use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::shape::CompletionEndpoint;
-use crate::http::openai::tools::{OpenAiTools, parse_tool_call};
-use crate::http::openai::use_openai_field_path;
+use crate::http::openai::tools::{OpenAiToolOptions, parse_tool_call};
 use crate::http::openapi::forms::AnyJson;
 use crate::http::parameters::GenerationParameters;
 
 /// The messages of a conversation.
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[schema(as = OpenAiConversation)]
-pub(in crate::http) struct Messages {
+pub(in crate::http) struct ChatRequestMessages {
     /// Messages, oldest first. A final assistant message is a prefill, which the answer continues. The total number of
     /// characters is limited.
     #[schema(min_items = 1)]
@@ -106,13 +106,13 @@ pub(in crate::http) struct TextCompletionPrompt {
 pub(in crate::http) struct ChatCompletionRequest {
     /// Conversation messages.
     #[serde(flatten)]
-    messages: Messages,
+    messages: ChatRequestMessages,
     /// Tools that the model may call.
     #[serde(flatten)]
-    tools: OpenAiTools,
+    tools: OpenAiToolOptions,
     /// Log probability options.
     #[serde(flatten)]
-    logprobs: ChatLogprobs,
+    logprobs: ChatLogprobOptions,
     /// Model selection and response options.
     #[serde(flatten)]
     parameters: OpenAiParameters,
@@ -139,7 +139,7 @@ pub(in crate::http) struct CompletionRequest {
     generation: GenerationParameters,
 }
 
-impl Messages {
+impl ChatRequestMessages {
     /// Parses the messages of a request body.
     ///
     /// # Errors
@@ -158,20 +158,20 @@ impl Messages {
     ) -> Result<(RawInferenceRequest, UnreadableContentSubstitutions), ApiError> {
         let new_input =
             trailing_user_message_index(self.messages.iter().map(|it| it.role.as_str()));
-        let mut history = HistoryBuilder::new(documents, &[]);
+        let mut history = ChatHistoryBuilder::new(documents, &[]);
         for (index, message) in self.messages.into_iter().enumerate() {
             message.append_to_history(&mut history, index, new_input == Some(index))?;
         }
         history
             .finish()
-            .map_err(|error| use_openai_field_path(error.into(), CompletionEndpoint::Chat))
+            .map_err(|error| rewrite_error_path_for_openai(error.into(), CompletionEndpoint::Chat))
     }
 }
 
 impl OpenAiMessage {
     fn append_to_history(
         self,
-        history: &mut HistoryBuilder<'_>,
+        history: &mut ChatHistoryBuilder<'_>,
         index: usize,
         is_new_input: bool,
     ) -> Result<(), ApiError> {
@@ -220,7 +220,7 @@ impl OpenAiMessage {
             return Ok(());
         }
         if role != Role::Assistant {
-            history.push(content.into_turn(role));
+            history.push(content.into_chat_turn(role));
             return Ok(());
         }
         let calls = self.tool_calls.into_iter().flatten().map(|mut call| {
@@ -235,14 +235,14 @@ impl OpenAiMessage {
             match parse_tool_call(id, call, place) {
                 Ok(call) => read.push(call),
                 Err(error) => {
-                    content.push(history.note_for_unsupported_content("tool_call", place, &error))
+                    content.push(history.substitute_placeholder_text("tool_call", place, &error))
                 }
             }
         }
         let reasoning = self.reasoning_content.or(self.reasoning.as_str().map(str::to_owned));
         history.push(
             content
-                .into_turn(role)
+                .into_chat_turn(role)
                 .with_tool_calls(read)
                 .with_reasoning(reasoning.unwrap_or_default()),
         );
@@ -301,14 +301,14 @@ impl TextCompletionPrompt {
 
 #[cfg(test)]
 mod tests {
-    use bizra_domain::inference::conversation::ChatTurn;
+    use bizra_domain::inference::conversation::ChatMessage;
     use bizra_domain::inference::image::Image;
     use serde_json::json;
 
     use super::*;
 
     fn read(messages: Value) -> Result<RawInferenceRequest, ApiError> {
-        Messages::from_request_body(&json!({ "messages": messages }))?
+        ChatRequestMessages::from_request_body(&json!({ "messages": messages }))?
             .into_raw_request(&ExtractedPdfTexts::default())
             .map(|(raw, _)| raw)
     }
@@ -334,11 +334,11 @@ mod tests {
         .unwrap();
         assert_eq!(raw.system.as_deref(), Some("Be brief.\n\nBe kind."));
         let history = [
-            ChatTurn::user("What?\nWhere?"),
-            ChatTurn::assistant(""),
-            ChatTurn::assistant("No."),
-            ChatTurn::assistant("Never."),
-            ChatTurn::system("Be quick."),
+            ChatMessage::user("What?\nWhere?"),
+            ChatMessage::assistant(""),
+            ChatMessage::assistant("No."),
+            ChatMessage::assistant("Never."),
+            ChatMessage::system("Be quick."),
         ];
         assert_eq!(raw.history, history);
         assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("Why?", Role::User));
@@ -350,7 +350,7 @@ mod tests {
         for (last, role) in [("assistant", Role::Assistant), ("developer", Role::System)] {
             let raw = read(json!([user, {"role": last, "content": "b"}])).unwrap();
             assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("b", role));
-            assert_eq!(raw.history, [ChatTurn::user("a")]);
+            assert_eq!(raw.history, [ChatMessage::user("a")]);
         }
     }
 

@@ -3,10 +3,10 @@
 //! The node stores no conversations. Each request carries the full history, which is the default of those clients.
 
 use axum::response::Response;
-use bizra_domain::inference::conversation::{ChatTurn, Role};
+use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, estimate};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
@@ -19,10 +19,11 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape;
 use crate::http::generation::{
-    FinishedAnswer, GenerationRequestContext, ParsedRequest, ResponseEncoder, sse_event,
+    AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
+    sse_event,
 };
 use crate::http::history::{
-    HistoryBuilder, MessageContentOrigin, SubstitutionAction, content_part_type, take_string,
+    ChatHistoryBuilder, MessageContentOrigin, SubstitutionAction, content_part_type, take_string,
     trailing_user_message_index,
 };
 use crate::http::openai::logprobs::logprob_entries;
@@ -59,7 +60,7 @@ pub(in crate::http) struct ResponsesRequest {
     /// Whether one answer may call several tools.
     parallel_tool_calls: Option<bool>,
     /// Structured output options.
-    text: Option<TextOptions>,
+    text: Option<StructuredOutputOptions>,
     /// Settings for reasoning models, such as the reasoning effort.
     reasoning: Option<ReasoningOptions>,
     /// Whether to stream the response as server-sent events.
@@ -86,7 +87,7 @@ pub(in crate::http) struct ResponsesRequest {
 /// Structured output options.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OpenAiTextOptions)]
-pub(in crate::http) struct TextOptions {
+pub(in crate::http) struct StructuredOutputOptions {
     /// Output format: `{"type": "text"}`, `json_object`, or `json_schema` with the schema in `schema`.
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
@@ -162,7 +163,7 @@ pub(in crate::http) async fn create(
 pub(in crate::http) fn parse_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
-) -> Result<ParsedRequest, ApiError> {
+) -> Result<ParsedGenerationRequest, ApiError> {
     let common = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
     Ok(deserialize_value::<ResponsesRequest>(body)?.into_request(common, documents)?.0)
 }
@@ -172,7 +173,7 @@ impl ResponsesRequest {
         self,
         parameters: GenerationParameters,
         documents: &ExtractedPdfTexts,
-    ) -> Result<(ParsedRequest, Vec<NamespacedToolDefinition>), ApiError> {
+    ) -> Result<(ParsedGenerationRequest, Vec<NamespacedToolDefinition>), ApiError> {
         let kept =
             "the node stores no conversations; send the full history as input, with store: false";
         let unserved = [
@@ -190,12 +191,12 @@ impl ResponsesRequest {
         }
         let (offered, server_tools) =
             parse_tool_definitions(self.tools.as_deref().unwrap_or_default())?;
-        let mut history = HistoryBuilder::new(documents, &[]);
+        let mut history = ChatHistoryBuilder::new(documents, &[]);
         if let Some(instructions) = self.instructions {
-            history.push(ChatTurn::system(instructions));
+            history.push(ChatMessage::system(instructions));
         }
         match self.input {
-            Value::String(text) => history.push(ChatTurn::user(text)),
+            Value::String(text) => history.push(ChatMessage::user(text)),
             Value::Array(items) => {
                 // Items without a role are tool calls, reasoning and settings. Only a reference may be new input.
                 let roles = items.iter().map(|item| match item["type"].as_str() {
@@ -236,9 +237,9 @@ impl ResponsesRequest {
         };
         let raw = apply_tool_choice(&self.tool_choice, raw)?;
         Ok((
-            ParsedRequest {
+            ParsedGenerationRequest {
                 substitutions,
-                ..ParsedRequest::with_compat_defaults(raw, self.model, self.stream)
+                ..ParsedGenerationRequest::with_compat_defaults(raw, self.model, self.stream)
             },
             offered,
         ))
@@ -250,7 +251,7 @@ const HANDLED_PARAMETERS: [&str; 4] = ["tools", "tool_choice", "max_output_token
 
 /// Appends an input item to the conversation history.
 fn append_input_item_to_history(
-    history: &mut HistoryBuilder<'_>,
+    history: &mut ChatHistoryBuilder<'_>,
     mut item: Value,
     json_path: &str,
     is_new_input: bool,
@@ -277,7 +278,7 @@ fn append_input_item_to_history(
             };
             let turn = history
                 .parse_content(item["content"].take(), &format!("{json_path}.content"), source)?
-                .into_turn(role);
+                .into_chat_turn(role);
             if role == Role::Assistant {
                 history.append_to_assistant_turn(turn)
             } else {
@@ -288,8 +289,9 @@ fn append_input_item_to_history(
             let (id, namespace) =
                 (take_string(&mut item, "call_id", json_path)?, item["namespace"].take());
             let mut call = parse_tool_call(id, item, json_path)?;
-            call.name = qualified_name(namespace.as_str(), &call.name);
-            history.append_to_assistant_turn(ChatTurn::assistant("").with_tool_calls(vec![call]));
+            call.name = namespaced_tool_name(namespace.as_str(), &call.name);
+            history
+                .append_to_assistant_turn(ChatMessage::assistant("").with_tool_calls(vec![call]));
         }
         Some("function_call_output" | "custom_tool_call_output") if item["call_id"].is_string() => {
             let output = history.parse_content(
@@ -305,9 +307,8 @@ fn append_input_item_to_history(
                 parts.filter_map(|it| it["text"].as_str()).collect::<Vec<_>>().join("\n\n")
             };
             match [texts("content"), texts("summary")].into_iter().find(|it| !it.is_empty()) {
-                Some(text) => {
-                    history.append_to_assistant_turn(ChatTurn::assistant("").with_reasoning(text))
-                }
+                Some(text) => history
+                    .append_to_assistant_turn(ChatMessage::assistant("").with_reasoning(text)),
                 // Only its provider can decrypt it.
                 None => history.substitutions.record_substitution(
                     kind,
@@ -319,7 +320,7 @@ fn append_input_item_to_history(
         }
         _ => {
             let text = match history.extract_fallback_text(&item, json_path) {
-                Err(error) if !is_new_input => history.note_for_unsupported_content(
+                Err(error) if !is_new_input => history.substitute_placeholder_text(
                     &content_part_type(&item),
                     json_path,
                     &error,
@@ -328,7 +329,7 @@ fn append_input_item_to_history(
             };
             // At the end of an assistant's message it would be a prefill.
             if is_last {
-                history.push(ChatTurn::user(text))
+                history.push(ChatMessage::user(text))
             } else {
                 history.append_to_last_message(text)
             }
@@ -349,14 +350,14 @@ struct NamespacedToolDefinition {
 }
 
 /// Returns the tool name shown to the model: `namespace__name`, or `name` without a namespace.
-fn qualified_name(namespace: Option<&str>, name: &str) -> String {
+fn namespaced_tool_name(namespace: Option<&str>, name: &str) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}__{name}"))
 }
 
 /// Client-side tools, and the path and type of each OpenAI-hosted tool.
-type RequestTools = (Vec<NamespacedToolDefinition>, Vec<(String, String)>);
+type ClientAndHostedTools = (Vec<NamespacedToolDefinition>, Vec<(String, String)>);
 
-fn parse_tool_definitions(tools: &[Value]) -> Result<RequestTools, ApiError> {
+fn parse_tool_definitions(tools: &[Value]) -> Result<ClientAndHostedTools, ApiError> {
     let (mut offered, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in tools.iter().enumerate() {
         let place = format!("tools[{index}]");
@@ -423,17 +424,19 @@ fn parse_tool_definition(
         }
     };
     let name = described.name.clone();
-    described.name = qualified_name(namespace, &name);
+    described.name = namespaced_tool_name(namespace, &name);
     let (namespace, is_custom) = (namespace.map(str::to_owned), tool["type"] == "custom");
     Ok(Some(NamespacedToolDefinition { tool: described, namespace, name, is_custom }))
 }
 
-fn parse_answer_format(mut format: Value) -> Result<Option<AnswerFormat>, ApiError> {
+fn parse_answer_format(mut format: Value) -> Result<Option<StructuredOutputFormat>, ApiError> {
     match format["type"].as_str() {
         None if format.is_null() => Ok(None),
         Some("text") => Ok(None),
-        Some("json_object") => Ok(Some(AnswerFormat::JsonObject)),
-        Some("json_schema") => Ok(Some(AnswerFormat::JsonSchema(format["schema"].take()))),
+        Some("json_object") => Ok(Some(StructuredOutputFormat::JsonObject)),
+        Some("json_schema") => {
+            Ok(Some(StructuredOutputFormat::JsonSchema(format["schema"].take())))
+        }
         _ => {
             let error = "format type must be text, json_object or json_schema";
             Err(invalid_field("text.format.type", error))
@@ -656,7 +659,7 @@ impl ResponsesEncoder {
             if let Some((open, text)) = self.items.last() {
                 let item =
                     self.text_item(index - 1, "completed", &[open.content_part_json(text, &[])]);
-                events += &self.close_item(index - 1, &item);
+                events += &self.encode_item_done_events(index - 1, &item);
             }
             self.items.push((kind, String::new()));
             let added =
@@ -680,7 +683,7 @@ impl ResponsesEncoder {
     }
 
     /// Emits the `done` events of the reasoning or message `item` at `index`.
-    fn close_item(&mut self, index: usize, item: &Value) -> String {
+    fn encode_item_done_events(&mut self, index: usize, item: &Value) -> String {
         let (part, name) =
             (&item["content"][0], format!("{}.done", self.items[index].0.part_type()));
         let logprobs = part.get("logprobs").cloned().unwrap_or(json!([]));
@@ -697,7 +700,7 @@ impl ResponsesEncoder {
 }
 
 impl ResponseEncoder for ResponsesEncoder {
-    fn encode(&mut self, finished: FinishedAnswer) -> JsonText {
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.id = finished.answer.envelope.head.id.to_hex();
         let parts = CompletionResponseFields::from(finished);
         let texts = [
@@ -736,14 +739,14 @@ impl ResponseEncoder for ResponsesEncoder {
         self.encode_event("response.in_progress", json!({ "response": response }))
     }
 
-    fn finish(&mut self, finished: FinishedAnswer) -> String {
+    fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         let response = self.final_response_json(CompletionResponseFields::from(finished));
         let mut events = String::new();
         for (index, item) in response["output"].as_array().into_iter().flatten().enumerate() {
             if index >= self.items.len() {
                 events += &self.tool_call_events(index, item);
             } else if index + 1 == self.items.len() {
-                events += &self.close_item(index, item);
+                events += &self.encode_item_done_events(index, item);
             }
         }
         let name = match response["status"].as_str() {
@@ -812,7 +815,7 @@ mod tests {
         .unwrap();
         assert_eq!(raw.system.as_deref(), Some("Be brief."));
         let said: Vec<_> =
-            raw.history.iter().map(|it| (it.role(), it.text(), it.calls().len())).collect();
+            raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
         assert_eq!(
             said,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 2), (Role::Tool, "3", 0)]
@@ -823,7 +826,10 @@ mod tests {
             (tools, raw.tool_choice),
             (vec!["add", "patch", "files__add"], ToolChoice::Required)
         );
-        assert_eq!((raw.max_tokens, raw.format), (Some(5), Some(AnswerFormat::JsonObject)));
+        assert_eq!(
+            (raw.max_tokens, raw.format),
+            (Some(5), Some(StructuredOutputFormat::JsonObject))
+        );
     }
 
     #[test]

@@ -2,9 +2,9 @@
 
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
-use bizra_domain::inference::{FinishReason, is_direct_answer};
+use bizra_domain::inference::{FinishReason, is_first_attempt_edge_answer};
 use bizra_os::clock;
-use bizra_proof::answer::AttemptSummary;
+use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use crate::http::generation::FinishedAnswer;
-use crate::http::history::{Substitution, SubstitutionAction};
+use crate::http::generation::AnswerWithRequestChanges;
+use crate::http::history::{ContentSubstitution, SubstitutionAction};
 use crate::http::inference::{GateScores, GeneratedAnswer};
 use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::tools::OpenAiToolCall;
@@ -68,7 +68,7 @@ pub(in crate::http) struct ChatCompletion {
     /// Token usage.
     usage: OpenAiUsage,
     /// Routing details and the signed envelope.
-    bizra: OpenAiProof,
+    bizra: BizraResponseMetadata,
 }
 
 /// Text completion response.
@@ -82,7 +82,7 @@ pub(in crate::http) struct TextCompletion {
     /// Token usage.
     usage: OpenAiUsage,
     /// Routing details and the signed envelope.
-    bizra: OpenAiProof,
+    bizra: BizraResponseMetadata,
 }
 
 /// Fields common to all completions and chunks.
@@ -116,7 +116,7 @@ pub(in crate::http) struct ChatChoice {
     /// Zero-based index of the choice.
     index: u32,
     /// Generated assistant message.
-    message: OpenAiAnswer,
+    message: OpenAiAssistantMessage,
     /// Token log probabilities, listed in `content`; null unless requested.
     #[schema(value_type = Option<AnyJson>, required)]
     logprobs: Value,
@@ -132,7 +132,7 @@ pub(in crate::http) struct ChatChoice {
     "content": " the number of bytes.",
     "refusal": null,
 })))]
-pub(in crate::http) struct OpenAiAnswer {
+pub(in crate::http) struct OpenAiAssistantMessage {
     /// Always `assistant`.
     role: &'static str,
     /// Message text; null if the message has only tool calls.
@@ -180,13 +180,13 @@ pub(in crate::http) struct OpenAiUsage {
     total_tokens: usize,
     /// Breakdown of the prompt tokens; absent if the backend does not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    prompt_tokens_details: Option<PromptTokens>,
+    prompt_tokens_details: Option<PromptTokensDetails>,
 }
 
 /// Breakdown of the prompt tokens.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiPromptTokens)]
-pub(in crate::http) struct PromptTokens {
+pub(in crate::http) struct PromptTokensDetails {
     /// Prompt tokens served from the prompt cache.
     cached_tokens: usize,
 }
@@ -194,7 +194,7 @@ pub(in crate::http) struct PromptTokens {
 /// Routing details, timings and the signed envelope of an answer. Fields that are null, false or empty are absent.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = OpenAiProof)]
-pub(in crate::http) struct OpenAiProof {
+pub(in crate::http) struct BizraResponseMetadata {
     /// Tier of the backend that ran the model: `edge`, `local` or `pool`.
     #[schema(value_type = TierName)]
     tier: &'static str,
@@ -212,7 +212,7 @@ pub(in crate::http) struct OpenAiProof {
     /// The backends that were tried, in order; absent if the node's own engine answered at once.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
-    attempts: Vec<AttemptSummary>,
+    attempts: Vec<BackendAttemptSummary>,
     /// Total duration, in milliseconds.
     #[schema(minimum = 0)]
     duration_ms: f64,
@@ -232,7 +232,7 @@ pub(in crate::http) struct OpenAiProof {
     /// Request content that was replaced or omitted before it reached the model; absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
-    substitutions: Vec<Substitution>,
+    substitutions: Vec<ContentSubstitution>,
     /// Unsigned scores of the gates that failed and of the moderation model, by checked part and gate.
     #[serde(skip_serializing_if = "GateScores::is_empty")]
     #[schema(value_type = AnyJson, required = false)]
@@ -266,13 +266,14 @@ pub(in crate::http) struct CompletionResponseFields {
     /// Prompt tokens served from the prompt cache, if known.
     pub(in crate::http) cached_tokens: Option<usize>,
     pub(in crate::http) completion_tokens: usize,
-    pub(in crate::http) proof: OpenAiProof,
+    pub(in crate::http) proof: BizraResponseMetadata,
 }
 
-impl From<FinishedAnswer> for CompletionResponseFields {
-    fn from(mut finished: FinishedAnswer) -> Self {
+impl From<AnswerWithRequestChanges> for CompletionResponseFields {
+    fn from(mut finished: AnswerWithRequestChanges) -> Self {
         let id = finished.answer.envelope.head.id;
-        let is_direct = is_direct_answer(finished.answer.tier, &finished.answer.attempts);
+        let is_direct =
+            is_first_attempt_edge_answer(finished.answer.tier, &finished.answer.attempts);
         let generated = &mut finished.answer.generated;
         let fingerprint = generated.model_digest.clone();
         let (calls, cached_tokens) =
@@ -305,7 +306,7 @@ impl From<FinishedAnswer> for CompletionResponseFields {
             prompt_tokens: answer.prompt_tokens,
             cached_tokens,
             completion_tokens: answer.completion_tokens,
-            proof: OpenAiProof {
+            proof: BizraResponseMetadata {
                 served_model: answer.served_model,
                 tier: answer.tier,
                 requested_tier: answer.requested_tier,
@@ -335,7 +336,7 @@ impl From<&CompletionResponseFields> for OpenAiUsage {
             completion_tokens,
             total_tokens: prompt_tokens.saturating_add(completion_tokens),
             prompt_tokens_details: cached_tokens
-                .map(|cached_tokens| PromptTokens { cached_tokens }),
+                .map(|cached_tokens| PromptTokensDetails { cached_tokens }),
         }
     }
 }
@@ -373,7 +374,7 @@ pub(super) fn build_response(
     match endpoint {
         CompletionEndpoint::Chat => {
             let content = Some(text).filter(|text| calls.is_empty() || !text.is_empty());
-            let message = OpenAiAnswer {
+            let message = OpenAiAssistantMessage {
                 role: "assistant",
                 content,
                 reasoning_content: Some(thoughts).filter(|thoughts| !thoughts.is_empty()),

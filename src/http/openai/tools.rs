@@ -13,7 +13,7 @@ use crate::http::openapi::forms::AnyJson;
 /// The tools that the model may call.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
 #[schema(as = OpenAiTools)]
-pub(in crate::http) struct OpenAiTools {
+pub(in crate::http) struct OpenAiToolOptions {
     /// Tool definitions. The client executes the calls.
     tools: Option<Vec<OpenAiTool>>,
     /// `auto`, `none`, `required`, or an object that names one tool or a set of allowed tools.
@@ -115,7 +115,7 @@ pub(super) fn parse_tool_call(
     Ok(ToolCall { id, name, arguments })
 }
 
-impl OpenAiTools {
+impl OpenAiToolOptions {
     /// Applies the tools and the tool choice to `raw`.
     ///
     /// # Errors
@@ -187,7 +187,7 @@ mod tests {
     fn chosen(choice: Value) -> Result<(String, ToolChoice), String> {
         let tool = |name: &str| json!({ "type": "function", "function": { "name": name } });
         let body = json!({ "tools": [tool("a"), tool("b")], "tool_choice": choice });
-        let tools: OpenAiTools = deserialize_value(&body).unwrap();
+        let tools: OpenAiToolOptions = deserialize_value(&body).unwrap();
         let raw = tools
             .apply_to_request(RawInferenceRequest::default())
             .map_err(|it| it.details().unwrap().to_owned());
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn hosted_tool_is_rejected_with_its_path() {
         let body = json!({ "tools": [{ "type": "web_search" }] });
-        let tools: OpenAiTools = deserialize_value(&body).unwrap();
+        let tools: OpenAiToolOptions = deserialize_value(&body).unwrap();
         let refused = tools.apply_to_request(RawInferenceRequest::default()).unwrap_err();
         assert_eq!(refused.details(), Some("$.tools[0].type"));
     }

@@ -23,10 +23,10 @@ pub(super) fn add_preference_constraints(document: &mut Value) {
 fn preference_observation_schema(kind: PreferenceKind) -> Value {
     let value = match kind {
         PreferenceKind::Custom => {
-            json!({ "type": "string", "maxLength": NOTE_CHARS_MAX, "pattern": custom_value_pattern() })
+            json!({ "type": "string", "maxLength": NOTE_CHARS_MAX, "pattern": custom_preference_value_regex() })
         }
         kind => string_enum_schema(
-            kind.vocabulary().iter().map(|word: &AllowedPreferenceValue| word.value),
+            kind.allowed_values().iter().map(|word: &AllowedPreferenceValue| word.value),
         ),
     };
     let mut form = json!({
@@ -55,7 +55,7 @@ fn preference_key_schema(kind: PreferenceKind) -> Value {
 }
 
 /// Returns the regex for the value of a custom preference.
-fn custom_value_pattern() -> String {
+fn custom_preference_value_regex() -> String {
     let (word, more) = ("[A-Za-z0-9.+#_-]+", choice::WORDS_MAX - 1);
     format!("^[A-Za-z0-9][A-Za-z0-9.+#_-]*( {word}){{0,{more}}}$")
 }

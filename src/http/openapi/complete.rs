@@ -127,7 +127,7 @@ pub(super) fn fill_in_openapi_document(
         COMMON_ERRORS
             .iter()
             .filter(move |it| error_format_uses_status(shape, it.status))
-            .map(move |it| common_error_response(shape, it))
+            .map(move |it| middleware_error_component(shape, it))
     });
     components["responses"] = shared.collect::<Map<_, _>>().into();
     components["headers"] = json!({
@@ -280,7 +280,7 @@ fn error_body_schema(error_format: ErrorFormat) -> Value {
     json!({ "application/json": { "schema": { "$ref": reference } } })
 }
 
-fn common_error_response(
+fn middleware_error_component(
     error_format: ErrorFormat,
     common: &MiddlewareErrorResponse,
 ) -> (String, Value) {
@@ -318,7 +318,7 @@ fn fill_in_openapi_operation(operation: &mut Value, route: &Route) -> Option<Val
         body["required"] = is_required.into();
         let schema = &mut body["content"]["application/json"]["schema"];
         if !is_required {
-            unwrap_optional(schema);
+            remove_null_alternative(schema);
         }
         schema.clone()
     });
@@ -345,7 +345,7 @@ fn fill_in_openapi_operation(operation: &mut Value, route: &Route) -> Option<Val
 }
 
 /// Removes the `null` alternative from an optional body: it may be omitted, but not be `null`.
-fn unwrap_optional(schema: &mut Value) {
+fn remove_null_alternative(schema: &mut Value) {
     let others = schema["anyOf"].as_array().into_iter().flatten();
     let mut others = others.filter(|other| other["type"] != "null");
     if let (Some(only), None) = (others.next().cloned(), others.next()) {

@@ -7,14 +7,14 @@
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 
-use crate::http::openai::shape::{CompletionCommonFields, OpenAiProof, OpenAiUsage};
+use crate::http::openai::shape::{BizraResponseMetadata, CompletionCommonFields, OpenAiUsage};
 use crate::http::openai::tools::OpenAiToolCall;
 use crate::http::openapi::forms::{AnyJson, FinishReasonName};
 
 /// Chunk of streamed text.
 #[derive(Debug, ToSchema)]
 #[schema(as = Token, examples(json!({ "text": " the number" })))]
-pub(in crate::http) struct TokenEvent {
+pub(in crate::http) struct TextDeltaEvent {
     /// Newly generated text.
     #[schema(min_length = 1)]
     text: String,
@@ -33,7 +33,7 @@ pub(in crate::http) struct ChatCompletionChunk {
     /// absent.
     usage: Option<OpenAiUsage>,
     /// Routing details and the signed envelope; only in the chunk with a `finish_reason`.
-    bizra: Option<OpenAiProof>,
+    bizra: Option<BizraResponseMetadata>,
 }
 
 /// Choice of a chat completion chunk.
@@ -63,13 +63,13 @@ pub(in crate::http) struct OpenAiDelta {
     /// Newly generated reasoning.
     reasoning_content: Option<String>,
     /// One complete tool call.
-    tool_calls: Option<Vec<OpenAiCallDelta>>,
+    tool_calls: Option<Vec<OpenAiToolCallDelta>>,
 }
 
 /// Tool call in a stream.
 #[derive(Debug, ToSchema)]
 #[schema(as = OpenAiCallDelta)]
-pub(in crate::http) struct OpenAiCallDelta {
+pub(in crate::http) struct OpenAiToolCallDelta {
     /// Zero-based index among the answer's tool calls.
     index: usize,
     /// Id, function name and arguments of the tool call.
@@ -90,7 +90,7 @@ pub(in crate::http) struct TextCompletionChunk {
     /// absent.
     usage: Option<OpenAiUsage>,
     /// Routing details and the signed envelope; only in the chunk with a `finish_reason`.
-    bizra: Option<OpenAiProof>,
+    bizra: Option<BizraResponseMetadata>,
 }
 
 /// Choice of a text completion chunk.

@@ -23,7 +23,7 @@ use utoipa::openapi::{ArrayBuilder, KnownFormat, ObjectBuilder, Ref, RefOr};
 use utoipa::{PartialSchema, ToSchema};
 
 use crate::http::{docs, request_id, ui};
-use crate::messages::supervisor::{ActorState, Fault};
+use crate::messages::supervisor::{ActorState, InjectableFault};
 
 /// Declares marker types for use in `#[schema(value_type = ...)]`. The doc comment becomes the schema description.
 macro_rules! forms {
@@ -143,7 +143,7 @@ forms! {
         .map(ActorState::as_str),
     );
     /// Kind of fault to inject into an actor.
-    FaultName: string_enum_schema(Fault::ALL.map(Fault::as_str));
+    FaultName: string_enum_schema(InjectableFault::ALL.map(InjectableFault::as_str));
     /// Subject of preferences: a client-chosen name for a person or program.
     SubjectText: string_schema()
         .pattern(Some(format!("^[A-Za-z0-9][A-Za-z0-9._-]{{0,{}}}$", SUBJECT_CHARS_MAX - 1)))

@@ -9,7 +9,7 @@ use crate::http::openapi::forms::{
     DigestHex, EmbeddingNumber, NodeIdHex, ProposalIdText, ProposalStatusName, PublicKeyHex,
     SignatureHex, TimeText,
 };
-use crate::http::openapi::shapes::ReceiptSchema;
+use crate::http::openapi::shapes::GateReceiptSchema;
 
 /// Summary of a proposal (a pattern submitted for a consensus vote), as returned in lists.
 #[derive(Debug, ToSchema)]
@@ -160,7 +160,8 @@ pub(in crate::http) struct BlockCertificate {
 /// Proof that a proposal was committed, issued by a standalone node or by a federation.
 #[derive(Debug, ToSchema)]
 #[serde(untagged)]
-pub(in crate::http) enum AnyCertificate {
+#[schema(as = AnyCertificate)]
+pub(in crate::http) enum SoloOrFederatedCertificate {
     /// Certificate of a standalone node.
     Solo(DecisionCertificate),
     /// Certificate of a federation.
@@ -181,8 +182,8 @@ pub(in crate::http) struct ProposalRecord {
     #[schema(value_type = DigestHex)]
     constitution: String,
     /// Results of the gates (guardrail checks) that ran on the proposal.
-    gates: ReceiptSchema,
+    gates: GateReceiptSchema,
     /// Signed votes that prove that the proposal was committed; null unless committed.
     #[schema(required)]
-    certificate: Option<AnyCertificate>,
+    certificate: Option<SoloOrFederatedCertificate>,
 }

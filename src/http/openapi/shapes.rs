@@ -144,7 +144,7 @@ pub(in crate::http) struct EnvelopeSchema {
     #[schema(value_type = DigestHex)]
     content_hash: String,
     /// Parent envelopes that this one was derived from.
-    provenance: Vec<ParentSchema>,
+    provenance: Vec<ParentEnvelopeRefSchema>,
     /// Digest of the constitution (the gate policy file) in force when the envelope was signed.
     #[schema(value_type = DigestHex)]
     constitution: String,
@@ -165,7 +165,7 @@ pub(in crate::http) struct EnvelopeSchema {
     "id": "pci_79b5562e8fe654f94078b112e8a98ba7",
     "content_hash": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
 })))]
-pub(in crate::http) struct ParentSchema {
+pub(in crate::http) struct ParentEnvelopeRefSchema {
     /// ID of the parent envelope.
     #[schema(value_type = EnvelopeIdText)]
     id: String,
@@ -182,7 +182,7 @@ pub(in crate::http) enum SignedGateResults {
     /// For an answer.
     Summary(GateSummary),
     /// For a refusal, and for answers of earlier versions.
-    Receipt(Option<ReceiptSchema>),
+    Receipt(Option<GateReceiptSchema>),
 }
 
 /// Gate receipt: the results of all guardrail checks on one piece of content, as recorded in a signed envelope.
@@ -194,7 +194,7 @@ pub(in crate::http) enum SignedGateResults {
     "input_hash": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
     "gates": [],
 })))]
-pub(in crate::http) struct ReceiptSchema {
+pub(in crate::http) struct GateReceiptSchema {
     /// Gate profile, which selects the gates that ran.
     #[schema(value_type = GateProfile)]
     profile: String,
@@ -213,12 +213,12 @@ pub(in crate::http) struct ReceiptSchema {
     #[schema(required = false)]
     reason: String,
     /// Verdict of each gate, in order.
-    gates: Vec<ReceiptGate>,
+    gates: Vec<GateVerdictSchema>,
 }
 
 /// Verdict of one gate.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({
+#[schema(as = ReceiptGate, examples(json!({
     "gate": "schema",
     "passed": true,
     "code": null,
@@ -230,7 +230,7 @@ pub(in crate::http) struct ReceiptSchema {
     "version": null,
     "evidence": null,
 })))]
-pub(in crate::http) struct ReceiptGate {
+pub(in crate::http) struct GateVerdictSchema {
     /// Gate name.
     #[schema(value_type = Gate)]
     gate: String,
@@ -381,8 +381,8 @@ pub(in crate::http) struct AttestationSignature {
 
 /// One page of the node's log of issued envelopes, newest first.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({ "envelopes": [], "next": null })))]
-pub(in crate::http) struct LogPage {
+#[schema(as = LogPage, examples(json!({ "envelopes": [], "next": null })))]
+pub(in crate::http) struct EnvelopeLogPageSchema {
     /// Up to `limit` log entries.
     envelopes: Vec<EnvelopeLogEntrySchema>,
     /// Cursor to pass as `after` for the next page; null on the last page.

@@ -4,7 +4,7 @@ use bizra_domain::embedding::EmbedderId;
 use bizra_domain::pattern::view::QueryTextOrEmbedding;
 use bizra_domain::pattern::{
     CONTENT_BYTES_MAX, DIMENSIONS_MAX, EMBEDDER_CHARS_MAX, PatternDraft, PatternEmbedding,
-    PatternError, PatternSource, PatternTags, RECALL_MAX, SIMILARITY_DEFAULT,
+    PatternError, PatternSubmitterName, PatternTags, RECALL_MAX, SIMILARITY_DEFAULT,
 };
 use bizra_proof::json::INTEGER_MAX;
 use serde::{Deserialize, Serialize};
@@ -21,7 +21,7 @@ const SOURCE_DEFAULT: &str = "local";
 /// Identity of an embedding model. Vectors of different embedders are never compared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Embedder, examples(json!({ "name": "all-MiniLM-L6-v2", "version": 1, "dimension": 384 })))]
-pub(in crate::http) struct NamedEmbedder {
+pub(in crate::http) struct EmbedderIdSchema {
     /// Embedder name, without control characters.
     #[schema(
         min_length = 1,
@@ -36,7 +36,7 @@ pub(in crate::http) struct NamedEmbedder {
     dimension: usize,
 }
 
-impl From<&EmbedderId> for NamedEmbedder {
+impl From<&EmbedderId> for EmbedderIdSchema {
     fn from(id: &EmbedderId) -> Self {
         Self { name: id.name.clone(), version: id.version, dimension: id.dimension }
     }
@@ -62,13 +62,13 @@ pub(in crate::http) struct LearnPatternRequest {
     #[schema(min_items = 1)]
     embedding: Option<Vec<f64>>,
     /// Embedder that produced `embedding`. Its dimension must match the vector's length.
-    embedder: Option<NamedEmbedder>,
+    embedder: Option<EmbedderIdSchema>,
 }
 
 impl LearnPatternRequest {
     pub(super) fn into_draft(self) -> Result<PatternDraft, PatternError> {
         let position = parse_embedding(self.embedding, self.embedder)?;
-        let source = PatternSource::new(self.source.as_deref().unwrap_or(SOURCE_DEFAULT))?;
+        let source = PatternSubmitterName::new(self.source.as_deref().unwrap_or(SOURCE_DEFAULT))?;
         PatternDraft::new(&self.content, PatternTags::new(self.tags)?, source, position)
     }
 }
@@ -76,11 +76,11 @@ impl LearnPatternRequest {
 /// Validates an optional embedding and its embedder, which must be given together.
 fn parse_embedding(
     embedding: Option<Vec<f64>>,
-    embedder: Option<NamedEmbedder>,
+    embedder: Option<EmbedderIdSchema>,
 ) -> Result<Option<PatternEmbedding>, PatternError> {
     match (embedding, embedder) {
         (None, None) => Ok(None),
-        (Some(numbers), Some(NamedEmbedder { name, version, dimension })) => {
+        (Some(numbers), Some(EmbedderIdSchema { name, version, dimension })) => {
             PatternEmbedding::new(EmbedderId { name, version, dimension }, &numbers).map(Some)
         }
         (Some(_), None) | (None, Some(_)) => Err(PatternError::TextOrEmbedding),
@@ -109,7 +109,7 @@ pub(in crate::http) struct PatternSearchRequest {
     #[schema(min_items = 1)]
     embedding: Option<Vec<f64>>,
     /// Embedding model that produced `embedding`. Only patterns embedded by the same model are searched.
-    embedder: Option<NamedEmbedder>,
+    embedder: Option<EmbedderIdSchema>,
     /// Maximum number of results.
     #[schema(
         minimum = 1,

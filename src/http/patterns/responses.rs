@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::gossip::FederationMode;
-use bizra_domain::pattern::table::PatternLearnResult;
+use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats};
 use bizra_domain::pattern::{Pattern, PatternConsensusAcceptance, PatternError, PatternId};
 use bizra_gates::score::Score;
@@ -12,7 +12,7 @@ use bizra_proof::envelope::format_timestamp;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::requests::NamedEmbedder;
+use super::requests::EmbedderIdSchema;
 use crate::http::federation::ProposeResponse;
 use crate::http::openapi::forms::{
     LessonOutcomeName, PatternIdText, ProposalIdText, SimilarityNumber, SourceText, TagText,
@@ -50,7 +50,7 @@ pub(in crate::http) struct LearnResponse {
 }
 
 impl LearnResponse {
-    pub(super) fn of(learned: &PatternLearnResult, now_ms: i64) -> Self {
+    pub(super) fn from_learn_result(learned: &PatternInsertReport, now_ms: i64) -> Self {
         Self {
             id: Some(learned.pattern.id.to_string()),
             outcome: learned.learning.as_str(),
@@ -155,7 +155,7 @@ pub(in crate::http) struct PatternResponse {
     #[schema(value_type = SourceText)]
     source: String,
     /// Embedder that produced the pattern's embedding.
-    embedder: NamedEmbedder,
+    embedder: EmbedderIdSchema,
     /// Current confidence score of the pattern, 0 to 1, which feedback raises or lowers.
     #[schema(value_type = Score)]
     confidence: f64,
@@ -194,14 +194,14 @@ pub(in crate::http) struct PatternResponse {
 
 impl PatternResponse {
     pub(super) fn from_pattern(pattern: &Pattern, content: Option<String>, now_ms: i64) -> Self {
-        let (signed_positive, signers) = pattern.signed_positive_feedback_counts();
+        let (signed_positive, signers) = pattern.signed_upvote_and_signer_counts();
         let age_ms = now_ms.saturating_sub(pattern.learned_at_ms).max(0);
         Self {
             id: pattern.id.to_string(),
             content,
             tags: pattern.tags.iter().map(str::to_owned).collect(),
             source: pattern.source.as_str().to_owned(),
-            embedder: NamedEmbedder::from(&*pattern.embedder),
+            embedder: EmbedderIdSchema::from(&*pattern.embedder),
             confidence: pattern.confidence_at(now_ms).value(),
             evidence: pattern.evidence,
             positive: pattern.positives,
@@ -264,9 +264,9 @@ pub(in crate::http) struct PatternListResponse {
 /// Number of stored patterns whose vectors come from one embedding model.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = PatternEmbedder)]
-pub(in crate::http) struct EmbedderCount {
+pub(in crate::http) struct PatternCountForEmbedder {
     /// Embedding model that produced the vectors.
-    embedder: NamedEmbedder,
+    embedder: EmbedderIdSchema,
     /// Number of stored patterns embedded by this model.
     patterns: usize,
 }
@@ -298,13 +298,13 @@ pub(in crate::http) struct PatternStatsResponse {
     /// Memory used by the vectors and their index, in bytes.
     index_bytes: u64,
     /// Number of stored patterns per embedding model.
-    embedders: Vec<EmbedderCount>,
+    embedders: Vec<PatternCountForEmbedder>,
 }
 
 impl From<PatternMemoryStats> for PatternStatsResponse {
     fn from(it: PatternMemoryStats) -> Self {
-        let embedder = |(id, patterns): &(Arc<EmbedderId>, usize)| EmbedderCount {
-            embedder: NamedEmbedder::from(&**id),
+        let embedder = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountForEmbedder {
+            embedder: EmbedderIdSchema::from(&**id),
             patterns: *patterns,
         };
         Self {

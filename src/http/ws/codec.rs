@@ -37,7 +37,7 @@ impl FrameEncoding {
     pub(super) fn decode_frame(self, message: &Message) -> Result<Value, ApiError> {
         match (self, message) {
             (Self::Json, Message::Text(text)) => {
-                let value = json::parse_nested(text.as_bytes(), FRAME_DEPTH_MAX);
+                let value = json::parse_with_max_depth(text.as_bytes(), FRAME_DEPTH_MAX);
                 value.map_err(|error| ApiError::bad_request("INVALID_JSON", error.to_string()))
             }
             (Self::MsgPack, Message::Binary(bytes)) => decode_msgpack(bytes)

@@ -58,7 +58,7 @@ impl ClientFrame {
                 ));
             }
         };
-        match FrameCommand::read(frame, id.as_ref()) {
+        match FrameCommand::from_json_object(frame, id.as_ref()) {
             Ok(ask) => Ok(Self { id, command: ask }),
             Err(error) => Err((id, error)),
         }
@@ -66,7 +66,10 @@ impl ClientFrame {
 }
 
 impl FrameCommand {
-    fn read(mut frame: Map<String, Value>, id: Option<&FrameId>) -> Result<Self, ApiError> {
+    fn from_json_object(
+        mut frame: Map<String, Value>,
+        id: Option<&FrameId>,
+    ) -> Result<Self, ApiError> {
         let kind = take_string(&mut frame, "type")?;
         Ok(match kind.as_str() {
             "ping" => Self::Ping,

@@ -144,7 +144,7 @@ impl InFlightCalls {
     }
 
     /// Waits for the next frame from any task. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Value {
+    pub(super) async fn next_response_frame(&mut self) -> Value {
         loop {
             // Reap finished tasks first, so that a steady flow of frames cannot delay that.
             while let Some(ended) = self.tasks.try_join_next_with_id() {
@@ -343,7 +343,7 @@ mod tests {
         let panics = axum::routing::get(async || -> &'static str { panic!("nutmeg") });
         let mut works = works(axum::Router::new().route("/api/v1/status", panics));
         works.spawn_call(Some(json!(1)), status());
-        let told = works.next().await;
+        let told = works.next_response_frame().await;
         assert_eq!((&told["id"], &told["code"]), (&json!(1), &json!("INTERNAL")));
         assert!(!told.to_string().contains("nutmeg"), "{told}");
         assert!(works.is_empty() && works.tasks.is_empty());
@@ -356,7 +356,7 @@ mod tests {
         for id in 0..200 {
             works.spawn_call(Some(json!(id)), status());
             if id >= 8 {
-                assert_eq!(works.next().await["data"], "text");
+                assert_eq!(works.next_response_frame().await["data"], "text");
             }
             assert!(works.tasks.len() <= 16, "{}", works.tasks.len());
         }

@@ -11,7 +11,7 @@ use crate::http::peers::PerClientCounter;
 
 /// Counts of open WebSockets, which enforce the total and per-client limits.
 #[derive(Debug)]
-pub(super) struct SocketRegistry {
+pub(super) struct WebSocketConnectionLimiter {
     max: usize,
     per_client_max: usize,
     counts: Mutex<SocketCounts>,
@@ -26,11 +26,11 @@ struct SocketCounts {
 /// Permit for one open WebSocket, released on drop.
 #[derive(Debug)]
 pub(super) struct WebSocketConnectionPermit {
-    registry: Arc<SocketRegistry>,
+    registry: Arc<WebSocketConnectionLimiter>,
     client: ClientIdentity,
 }
 
-impl SocketRegistry {
+impl WebSocketConnectionLimiter {
     pub(super) fn new(limits: &WebSocketLimits) -> Arc<Self> {
         Arc::new(Self {
             max: limits.sockets_max,
@@ -88,15 +88,15 @@ impl Drop for WebSocketConnectionPermit {
 mod tests {
     use super::*;
 
-    fn crowd(sockets_max: usize, per_client_max: usize) -> Arc<SocketRegistry> {
-        SocketRegistry::new(&WebSocketLimits {
+    fn crowd(sockets_max: usize, per_client_max: usize) -> Arc<WebSocketConnectionLimiter> {
+        WebSocketConnectionLimiter::new(&WebSocketLimits {
             sockets_max,
             per_client_max,
             ..WebSocketLimits::default()
         })
     }
 
-    fn refused(crowd: &Arc<SocketRegistry>, address: &str) -> Option<u16> {
+    fn refused(crowd: &Arc<WebSocketConnectionLimiter>, address: &str) -> Option<u16> {
         let entered = crowd.try_acquire(address.parse().unwrap());
         entered.err().map(|error| error.status().as_u16())
     }

@@ -13,7 +13,7 @@ use tokio_tungstenite::tungstenite::Message;
 use crate::http::app::AppState;
 use crate::http::auth::api_key_not_allowed_error;
 use crate::http::error::ApiError;
-use crate::http::server::UpgradedConnection;
+use crate::http::server::UpgradedConnectionGuard;
 use crate::http::ws::frame::{ClientFrame, FrameCommand, FrameId, error_frame, server_frame};
 use crate::http::ws::in_flight::{InFlightCalls, InFlightRequestKind};
 use crate::http::ws::method::InternalHttpRequest;
@@ -34,7 +34,7 @@ pub(super) struct SocketSession {
     wire: SocketTransport,
     in_flight: InFlightCalls,
     subscriptions: Vec<TopicSubscription>,
-    connection: UpgradedConnection,
+    connection: UpgradedConnectionGuard,
     /// The client at the time of the handshake. The socket closes when its credentials are revoked.
     caller: ClientIdentity,
     /// Whether the node is shutting down: in-flight calls may finish, and new ones are rejected.
@@ -50,7 +50,7 @@ impl SocketSession {
         app: AppState,
         transport: SocketTransport,
         in_flight: InFlightCalls,
-        connection: UpgradedConnection,
+        connection: UpgradedConnectionGuard,
         caller: ClientIdentity,
     ) -> Self {
         let (heard, pinged) = (Instant::now(), Instant::now());
@@ -91,7 +91,7 @@ impl SocketSession {
         let wait = Deadline::after(NODE_ID_TIMEOUT);
         let active = self.app.handles.identity.active(wait).await.ok();
         let topics: Vec<_> =
-            self.app.handles.events.registered_topics().map(Topic::as_str).collect();
+            self.app.handles.events.topics_with_publisher().map(Topic::as_str).collect();
         let welcome = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "node_id": active.map(|active| active.node_id.to_hex()),
@@ -107,7 +107,7 @@ impl SocketSession {
             if self.is_draining && self.in_flight.is_empty() {
                 return SocketCloseReason::Shutdown;
             }
-            let has_room = self.wire.has_capacity();
+            let has_room = self.wire.has_send_queue_capacity();
             let readiness = self.app.readiness.clone();
             let wake = self.next_tick_at();
             tokio::select! {
@@ -127,14 +127,14 @@ impl SocketSession {
                         self.wire.send_frame(&frame);
                     }
                 }
-                message = self.wire.next() => match message {
+                message = self.wire.flush_and_receive() => match message {
                     Ok(Some(Message::Close(_))) => return SocketCloseReason::Client,
                     Ok(Some(message)) => self.handle_message(&message),
                     // The send queue's state changed; re-evaluate the other branches.
                     Ok(None) => {}
                     Err(ended) => return ended,
                 },
-                frame = self.in_flight.next(), if has_room => self.wire.send_frame(&frame),
+                frame = self.in_flight.next_response_frame(), if has_room => self.wire.send_frame(&frame),
                 told = next_event(&mut self.subscriptions), if has_room => self.send_event(told),
                 () = tokio::time::sleep_until(wake) => {
                     if let Some(ended) = self.check_timers_and_credentials() {

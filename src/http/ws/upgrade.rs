@@ -29,7 +29,7 @@ use crate::http::server::{ConnectionPermit, PeerAddr};
 use crate::http::ws::client::SocketClient;
 use crate::http::ws::codec::FrameEncoding;
 use crate::http::ws::in_flight::InFlightCalls;
-use crate::http::ws::registry::SocketRegistry;
+use crate::http::ws::registry::WebSocketConnectionLimiter;
 use crate::http::ws::session::SocketSession;
 use crate::http::ws::wire::SocketTransport;
 
@@ -52,7 +52,7 @@ pub(in crate::http) fn routes() -> Vec<RouteGroup> {
 #[derive(Clone, Debug)]
 struct WebSocketHandshakeState {
     operations: Router,
-    registry: Arc<SocketRegistry>,
+    registry: Arc<WebSocketConnectionLimiter>,
 }
 
 /// Opens a WebSocket.
@@ -82,12 +82,13 @@ async fn open_websocket(
 }
 
 /// Adds the middleware that lets the WebSocket `routes` dispatch calls to the HTTP handlers in `operations`.
-pub(in crate::http) fn add_layers(
+pub(in crate::http) fn add_websocket_middleware(
     routes: Router<AppState>,
     operations: Router,
     limits: &WebSocketLimits,
 ) -> Router<AppState> {
-    let hall = WebSocketHandshakeState { operations, registry: SocketRegistry::new(limits) };
+    let hall =
+        WebSocketHandshakeState { operations, registry: WebSocketConnectionLimiter::new(limits) };
     // Authentication runs after the token has been extracted from the subprotocols.
     routes.route_layer(Extension(hall)).route_layer(from_fn(extract_subprotocol_token))
 }
@@ -148,7 +149,7 @@ fn upgrade(
     }
     let seat = handshake.registry.try_acquire(peer.0.ip())?;
     let kept = place.into_upgraded();
-    let open = app.metrics.socket_opened();
+    let open = app.metrics.track_open_websocket();
     let offered = offered_subprotocols(request.headers());
     let chosen =
         FrameEncoding::ALL.into_iter().find(|(_, name)| offered.iter().any(|it| it == name));

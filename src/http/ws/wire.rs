@@ -81,7 +81,7 @@ impl SocketCloseReason {
     }
 
     /// Returns the close frame to send (RFC 6455, section 7.4.1), or `None` if the client is gone.
-    fn close_frame(self) -> Option<CloseFrame> {
+    fn to_close_frame(self) -> Option<CloseFrame> {
         let (code, reason) = match self {
             Self::Client | Self::Lost => return None,
             Self::Protocol => (CloseCode::Protocol, "WebSocket protocol error"),
@@ -156,7 +156,7 @@ impl SocketTransport {
     }
 
     /// Whether the send queue has capacity. While it has none, the caller holds back frames that can wait.
-    pub(super) fn has_capacity(&self) -> bool {
+    pub(super) fn has_send_queue_capacity(&self) -> bool {
         self.queue.len() < self.frames_max && self.queued_bytes < QUEUED_BYTES_MAX
     }
 
@@ -168,31 +168,31 @@ impl SocketTransport {
     /// Enqueues a frame.
     pub(super) fn send_frame(&mut self, frame: &Value) {
         self.frames_out.inc();
-        self.push(self.codec.encode(frame));
+        self.enqueue_message(self.codec.encode(frame));
     }
 
     /// Enqueues a ping.
     pub(super) fn ping(&mut self) {
-        self.push(Message::Ping(bytes::Bytes::new()));
+        self.enqueue_message(Message::Ping(bytes::Bytes::new()));
     }
 
-    fn push(&mut self, message: Message) {
+    fn enqueue_message(&mut self, message: Message) {
         self.queued_bytes += message.len();
         self.queue.push_back(message);
     }
 
     /// Reads the next data or control frame, while flushing the send queue. Nothing is read while the queue is full.
     /// `None` means that the queue has capacity again, or that writes became blocked or unblocked. Cancel-safe.
-    pub(super) async fn next(&mut self) -> Result<Option<Message>, SocketCloseReason> {
-        let before = (self.has_capacity(), self.stuck_since);
+    pub(super) async fn flush_and_receive(&mut self) -> Result<Option<Message>, SocketCloseReason> {
+        let before = (self.has_send_queue_capacity(), self.stuck_since);
         poll_fn(|cx| {
             if let Poll::Ready(Err(error)) = self.poll_send(cx) {
                 return Poll::Ready(Err(error));
             }
-            if before != (self.has_capacity(), self.stuck_since) {
+            if before != (self.has_send_queue_capacity(), self.stuck_since) {
                 return Poll::Ready(Ok(None));
             }
-            if !self.has_capacity() {
+            if !self.has_send_queue_capacity() {
                 return Poll::Pending;
             }
             let message = match ready!(Pin::new(&mut self.socket).poll_next(cx)) {
@@ -239,7 +239,7 @@ impl SocketTransport {
             let farewell = async { while let Some(Ok(_)) = self.socket.next().await {} };
             let _ = timeout(CLOSE_TIMEOUT, farewell).await;
         }
-        let Some(frame) = reason.close_frame() else { return };
+        let Some(frame) = reason.to_close_frame() else { return };
         if reason == SocketCloseReason::SlowReader {
             self.queue.clear();
         }

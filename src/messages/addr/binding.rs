@@ -16,12 +16,12 @@ pub(super) enum AddrBindingState {
 /// Tracks which actor instance is running at an address, and which one exited last. The latter prevents registering an
 /// instance that has already exited.
 #[derive(Debug, Default)]
-pub(super) struct ActorInstanceTracker {
+pub(super) struct AddrIncarnationTracker {
     pub(super) serving: AddrBindingState,
     ended: u64,
 }
 
-impl ActorInstanceTracker {
+impl AddrIncarnationTracker {
     /// Registers the actor instance `generation` as running, unless it is stale. Returns whether it was registered.
     pub(super) fn bind(&mut self, generation: u64) -> bool {
         let is_newer = match self.serving {
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn an_incarnation_that_ended_before_it_was_bound_never_serves() {
         for is_gone in [false, true] {
-            let mut succession = ActorInstanceTracker::default();
+            let mut succession = AddrIncarnationTracker::default();
             succession.record_exit(1, is_gone);
             assert!(!succession.bind(1), "it is dead");
             assert_ne!(succession.serving, AddrBindingState::Live(1));
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_late_end_of_a_predecessor_changes_nothing() {
-        let mut succession = ActorInstanceTracker::default();
+        let mut succession = AddrIncarnationTracker::default();
         assert!(succession.bind(1) && succession.bind(2));
         assert!(!succession.record_exit(1, true) && !succession.bind(1));
         assert_eq!(succession.serving, AddrBindingState::Live(2));

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::time::Instant;
 
 use super::Deadline;
-use crate::messages::supervisor::Fault;
+use crate::messages::supervisor::InjectableFault;
 
 /// Item in an actor's mailbox.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub(crate) enum MailboxItem<M> {
     /// Liveness probe from the supervisor.
     Probe,
     /// Injected fault.
-    Fault(Fault),
+    Fault(InjectableFault),
     /// Type-erased internal event that a supervisor sends to itself.
     Internal(Box<dyn Any + Send>),
 }
@@ -35,7 +35,7 @@ pub(crate) struct QueuedMessage<M> {
 
 impl<M> QueuedMessage<M> {
     pub(super) fn new(message: M, permit: MailboxPermit, deadline: Deadline) -> Self {
-        let sent = permit.0.limit.take_timestamp_request().then(Instant::now);
+        let sent = permit.0.limit.take_wait_time_sample_request().then(Instant::now);
         Self { message, permit, deadline, span: tracing::Span::current(), sent }
     }
 }
@@ -81,7 +81,7 @@ impl MailboxLimit {
         self.wants_stamp.store(true, Ordering::Relaxed);
     }
 
-    fn take_timestamp_request(&self) -> bool {
+    fn take_wait_time_sample_request(&self) -> bool {
         // Read before writing: callers on several cores share the cache line.
         self.wants_stamp.load(Ordering::Relaxed) && self.wants_stamp.swap(false, Ordering::Relaxed)
     }
@@ -115,7 +115,7 @@ impl MailboxPermit {
     }
 
     /// Records that an actor has started to handle the message.
-    pub(crate) fn mark_started(&self) {
+    pub(crate) fn mark_handler_started(&self) {
         self.0.is_started.store(true, Ordering::Release);
     }
 

@@ -21,9 +21,9 @@ fn every_topic_has_its_name_and_its_place() {
 fn a_topic_without_a_publisher_cannot_be_followed() {
     let events = events();
     assert!(events.try_subscribe(Topic::Patterns).is_none());
-    events.register_topics([Topic::Patterns]);
+    events.mark_topics_as_having_publisher([Topic::Patterns]);
     assert!(events.try_subscribe(Topic::Patterns).is_some());
-    assert_eq!(events.registered_topics().collect::<Vec<_>>(), [Topic::Patterns]);
+    assert_eq!(events.topics_with_publisher().collect::<Vec<_>>(), [Topic::Patterns]);
 }
 
 #[tokio::test]

@@ -32,7 +32,7 @@ async fn a_new_key_votes_once_it_is_active() {
 
 #[tokio::test]
 async fn limits_are_enforced_and_reported() {
-    let two = ProposalLimits { total_max: 2, ..ProposalLimits::default() };
+    let two = ProposalRetentionLimits { total_max: 2, ..ProposalRetentionLimits::default() };
     let small = node(FederationSetup { bounds: two, ..FederationSetup::default() }).await;
     for number in 1..=4 {
         assert_eq!(small.propose(&proposal(number)).await.unwrap().commit_height(), Some(number));

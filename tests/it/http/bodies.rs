@@ -7,7 +7,7 @@ use axum::body::Body;
 use axum::http::{Method, header};
 use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
-use bizra_omega::http::server::{HttpServer, Readiness};
+use bizra_omega::http::server::{HttpServer, ServerShutdownState};
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -135,7 +135,7 @@ async fn over_a_socket(limits: HttpLimits, bytes: &[u8], then: &[u8]) -> String 
     let door = test_app_with(AuthMode::Local, limits.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let readiness = Readiness::default();
+    let readiness = ServerShutdownState::default();
     let metrics = door.metrics.clone();
     let server = HttpServer::new(vec![listener], door.router.clone(), limits, metrics, readiness);
     let _accepting = server.spawn_accept_loops();

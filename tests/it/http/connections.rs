@@ -9,7 +9,7 @@ use axum::body::Body;
 use axum::routing::get;
 use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
-use bizra_omega::http::server::{AcceptLoops, HttpServer, Readiness};
+use bizra_omega::http::server::{AcceptLoops, HttpServer, ServerShutdownState};
 use bizra_omega::metrics::Metrics;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -28,13 +28,13 @@ struct Running {
     accepting: AcceptLoops,
     address: SocketAddr,
     metrics: Metrics,
-    readiness: Readiness,
+    readiness: ServerShutdownState,
 }
 
 async fn run(app: Router, limits: HttpLimits) -> Running {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (metrics, readiness) = (Metrics::new(), Readiness::default());
+    let (metrics, readiness) = (Metrics::new(), ServerShutdownState::default());
     let server = HttpServer::new(vec![listener], app, limits, metrics.clone(), readiness.clone());
     let accepting = server.spawn_accept_loops();
     Running { server, accepting, address, metrics, readiness }

@@ -15,7 +15,7 @@ use bizra_omega::http::auth::TokenAuthPolicy;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::origin::OriginAllowlist;
 use bizra_omega::http::router::router;
-use bizra_omega::http::server::{PeerAddr, Readiness};
+use bizra_omega::http::server::{PeerAddr, ServerShutdownState};
 use bizra_omega::http::token;
 use bizra_omega::messages::addr::{ActorMessage, Addr};
 use bizra_omega::messages::audit::AuditMsg;
@@ -37,7 +37,7 @@ pub(crate) struct TestApp {
     pub(crate) router: Router,
     pub(crate) token: String,
     pub(crate) metrics: Metrics,
-    pub(crate) readiness: Readiness,
+    pub(crate) readiness: ServerShutdownState,
     data_dir: tempfile::TempDir,
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn test_app_over(
 ) -> TestApp {
     let data_dir = tempfile::tempdir().unwrap();
     let token = token::read_or_create_token(data_dir.path()).unwrap();
-    let readiness = Readiness::default();
+    let readiness = ServerShutdownState::default();
     let origins = ["https://console.example".to_owned()];
     let app = AppState::new(AppStateArgs {
         handles,

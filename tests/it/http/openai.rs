@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{Method, header};
 use bizra_config::AuthMode;
-use bizra_domain::inference::Sampling;
+use bizra_domain::inference::SamplingParams;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::PeerAddr;
 use futures_util::StreamExt;
@@ -255,7 +255,7 @@ async fn request_parameters_reach_the_node_unchanged() {
     assert_eq!(said, expected);
     let asked = &seen[0];
     assert_eq!((asked.max_tokens, &*asked.stop), (7, &["a", "b"].map(String::from)[..]));
-    let sampling = Sampling {
+    let sampling = SamplingParams {
         temperature: Some(0.0),
         top_p: Some(0.5),
         seed: Some(3),
@@ -298,7 +298,7 @@ async fn every_api_accepts_the_same_parameters() {
         // The answer does not match the schema, which is a separate error.
         post(door, path, &with(text, form.clone())).await;
         let asked = seen.lock().unwrap().pop().unwrap();
-        let schema = AnswerFormat::JsonSchema(json!({ "type": "object" }));
+        let schema = StructuredOutputFormat::JsonSchema(json!({ "type": "object" }));
         assert_eq!(asked.format.as_deref(), Some(&schema), "{path}");
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
-use bizra_omega::http::server::{AcceptLoops, HttpServer, Readiness};
+use bizra_omega::http::server::{AcceptLoops, HttpServer, ServerShutdownState};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,7 +32,7 @@ async fn run() -> Running {
         router,
         HttpLimits::default(),
         metrics,
-        Readiness::default(),
+        ServerShutdownState::default(),
     );
     Running { address, _door: door, _accepting: server.spawn_accept_loops(), _server: server }
 }

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::{Method, header};
 use bizra_config::AuthMode;
 use bizra_domain::embedding::ngram::NgramEmbedder;
-use bizra_domain::federation::ProposalLimits;
+use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::consensus::{self, ConsensusActor};
 use bizra_omega::actors::envelope::{self, EnvelopeActor};
@@ -61,7 +61,7 @@ pub(crate) async fn node() -> Node {
         identity: identity.clone(),
         gates: runner,
         store: store.clone(),
-        bounds: ProposalLimits::default(),
+        bounds: ProposalRetentionLimits::default(),
         now_ms: bizra_os::clock::now_ms,
         events: events.clone(),
         meter,
@@ -101,7 +101,7 @@ pub(crate) async fn node() -> Node {
                 meter: meter.clone(),
             }
         });
-    handles.supervisor = RootSupervisor::address(metrics);
+    handles.supervisor = RootSupervisor::create_addr(metrics);
     handles.identity = identity;
     handles.envelope = envelope;
     handles.gate_chain = gate_chain;

@@ -10,9 +10,9 @@ use axum::routing::get;
 use bizra_domain::restart::GroupExitReason;
 use bizra_omega::actors::http::{self, HttpActor};
 use bizra_omega::http::limits::HttpLimits;
-use bizra_omega::http::server::{HttpServer, Readiness};
+use bizra_omega::http::server::{HttpServer, ServerShutdownState};
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::messages::supervisor::{ActorState, Fault};
+use bizra_omega::messages::supervisor::{ActorState, InjectableFault};
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -29,7 +29,8 @@ async fn supervised(app: Router) -> (RootSupervisor, SocketAddr, HttpServer) {
     let address = listener.local_addr().unwrap();
     let limits = HttpLimits { stop_grace: SECOND, ..HttpLimits::default() };
     let metrics = settings.metrics.clone();
-    let server = HttpServer::new(vec![listener], app, limits, metrics, Readiness::default());
+    let server =
+        HttpServer::new(vec![listener], app, limits, metrics, ServerShutdownState::default());
     let kept = server.clone();
     let make = move || HttpActor { server: kept.clone() };
     let (spec, _) =
@@ -37,7 +38,7 @@ async fn supervised(app: Router) -> (RootSupervisor, SocketAddr, HttpServer) {
     (root(&settings, vec![spec]).await, address, server)
 }
 
-async fn inject_fault(root: &RootSupervisor, fault: Fault) {
+async fn inject_fault(root: &RootSupervisor, fault: InjectableFault) {
     root.addr()
         .inject_fault(Deadline::after(PATIENCE), http::NAME.to_owned(), fault)
         .await
@@ -74,7 +75,7 @@ async fn no_connection_is_refused_while_the_actor_dies_in_every_way() {
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
-    for (round, fault) in (1..).zip(Fault::ALL) {
+    for (round, fault) in (1..).zip(InjectableFault::ALL) {
         inject_fault(&root, fault).await;
         crate::support::until(|| served.load(Ordering::Relaxed) > 5 * round).await;
         let restarted = async {
@@ -104,7 +105,7 @@ async fn a_request_in_flight_is_answered_although_the_actor_is_killed() {
     let (root, address, _server) = supervised(Router::new().route("/hello", handler)).await;
     let asked = tokio::spawn(ask(address));
     began.notified().await;
-    inject_fault(&root, Fault::Kill).await;
+    inject_fault(&root, InjectableFault::Kill).await;
     release.notify_one();
     assert!(asked.await.unwrap().unwrap().ends_with("hello"));
 }

@@ -189,7 +189,7 @@ pub(crate) fn envelope() -> Value {
 
 fn answer(request_id: String) -> SealedAnswer {
     let (rules, around) = (Constitution::default(), GateContext::default());
-    let prompt = GateInput::text("Count.");
+    let prompt = GateInput::from_plain_text("Count.");
     let receipt = gate::run(&rules, GateProfile::InferenceInput, prompt, &around);
     SealedAnswer {
         omitted_images: 0,

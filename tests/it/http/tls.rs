@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bizra_config::AuthMode;
 use bizra_omega::http::limits::HttpLimits;
-use bizra_omega::http::server::{AcceptLoops, HttpServer, Readiness};
+use bizra_omega::http::server::{AcceptLoops, HttpServer, ServerShutdownState};
 use bizra_omega::http::tls::{ReloadableTlsConfig, TlsError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -59,7 +59,8 @@ async fn run() -> Running {
     let limits = HttpLimits { header_timeout: Duration::from_millis(300), ..HttpLimits::default() };
     let door = test_app_with(AuthMode::Local, limits.clone());
     let (router, metrics) = (door.router.clone(), door.metrics.clone());
-    let server = HttpServer::new(vec![listener], router, limits, metrics, Readiness::default());
+    let server =
+        HttpServer::new(vec![listener], router, limits, metrics, ServerShutdownState::default());
     server.use_tls(tls.clone());
     let accepting = server.spawn_accept_loops();
     Running { address, tls, dir, server, accepting, door }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bizra_config::{Config, Engine, LogFormat};
+use bizra_config::{Config, EngineSelection, LogFormat};
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 
@@ -33,7 +33,7 @@ pub(crate) fn config(data_dir: &Path) -> Config {
     config.supervisor.heartbeat_ms = 100;
     config.supervisor.heartbeat_deadline_ms = 400;
     // Use the built-in engine even if llama.cpp is installed.
-    config.inference.edge.engine = Engine::BuiltIn;
+    config.inference.edge.engine = EngineSelection::BuiltIn;
     // Nothing listens on this port, so the tier is absent even if Ollama runs on this machine.
     config.inference.ollama.url = "http://127.0.0.1:9".to_owned();
     config

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{EnvelopeEvent, Event, EventOrLag, Topic};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use fixture::{MetricChanges, MetricsFixture, OPEN_METRICS, Scrape, families, family};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::json;
@@ -408,7 +408,7 @@ async fn by_a_fragile_actor() -> (Vec<String>, String) {
     });
     support::until(|| sum("bizra_actor_stuck{actor=\"fragile\"}") == 1.0).await;
     let _ = spin.await;
-    support::inject_fault(&root, "fragile", Fault::Error).await;
+    support::inject_fault(&root, "fragile", InjectableFault::Error).await;
     let moved = ["bizra_actor_skipped_total", "bizra_actor_stuck"].map(str::to_owned).to_vec();
     (moved, settings.metrics.encode().unwrap())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bizra_backends::models::hub::HubClient;
 use bizra_backends::models::lock_model_file;
-use bizra_config::{Config, ConfigFlags};
+use bizra_config::{CliConfigOverrides, Config};
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::pulls::PullState;
 use bizra_omega::actors::models::{self, ModelsActor};
@@ -35,7 +35,7 @@ async fn start_at(place: &StoreFixture, double: &MockHub, ollama_port: u16) -> (
         ("BIZRA_INFERENCE__MODELS__CATALOGUE", file.to_str().unwrap().to_owned()),
     ];
     let env = env.map(|(name, text)| (name.to_owned(), text));
-    let read = Config::load(None, env.into_iter(), &ConfigFlags::default()).unwrap();
+    let read = Config::load(None, env.into_iter(), &CliConfigOverrides::default()).unwrap();
     let mut config = live::config(place.dir.path());
     config.inference.models = read.inference.models;
     config.http.ollama_port = ollama_port;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bizra_backends::models::download::pull;
 use bizra_backends::models::hub::{HubClient, HubTimeouts};
 use bizra_backends::models::{ModelStoreError, installed_models};
-use bizra_domain::model_store::{Presence, PullStage};
+use bizra_domain::model_store::{ModelInstallState, PullStage};
 
 use crate::models::hub::{
     ETAG, MODEL, MockHub, Reply, StoreFixture, name, parsed, plan, sha256, waits,
@@ -33,7 +33,7 @@ async fn a_pulled_model_is_whole_named_and_described() {
     assert_eq!(listed.len(), 1);
     assert_eq!(
         (listed[0].presence, listed[0].licence.as_deref()),
-        (Presence::Installed, Some("MIT"))
+        (ModelInstallState::Installed, Some("MIT"))
     );
     assert_eq!(
         place.files(),
@@ -124,7 +124,7 @@ async fn a_later_pull_resumes_an_abandoned_one() {
     let error = place.pull_with(&double, MODEL, waits).await.unwrap_err();
     assert!(error.to_string().contains("pull again to resume"), "{error}");
     let listed = place.store.list(&parsed(MODEL)).unwrap();
-    assert_eq!(listed[0].presence, Presence::Partial);
+    assert_eq!(listed[0].presence, ModelInstallState::Partial);
     assert!(listed[0].bytes_here >= 1 << 20, "{}", listed[0].bytes_here);
     place.pull(&double).await.unwrap();
     let asked = format!("bytes={}-", listed[0].bytes_here);
@@ -156,7 +156,7 @@ async fn a_damaged_model_is_pulled_again() {
         assert_eq!(std::fs::read(&path).unwrap(), MODEL);
     }
     std::fs::remove_file(&path).unwrap();
-    assert_eq!(place.store.list(&parsed(MODEL)).unwrap()[0].presence, Presence::Missing);
+    assert_eq!(place.store.list(&parsed(MODEL)).unwrap()[0].presence, ModelInstallState::Missing);
     assert!(installed_models(place.dir.path()).unwrap()[0].damage.is_some());
     place.pull(&double).await.unwrap();
     assert_eq!(double.requests().len(), 4);

@@ -15,7 +15,7 @@ use bizra_backends::models::hub::HubClient;
 use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{InstalledModel, ModelStore, ModelStoreError, engine};
 use bizra_domain::engine_build::LlamaCppBuild;
-use bizra_domain::model_store::Presence;
+use bizra_domain::model_store::ModelInstallState;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use serde_json::{Value, json};
 
@@ -141,11 +141,13 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
     assert_eq!(answer["text"], ask("bizra-demo").await.1["text"], "both shards are read");
 
     let projector = installed.path.with_file_name("mmproj-weights-00001-of-00002.gguf");
-    let (sound, digest) =
-        (fs::read(&projector).unwrap(), store.find_record(|_, _| true).unwrap().weights_digest());
+    let (sound, digest) = (
+        fs::read(&projector).unwrap(),
+        store.find_undamaged_record(|_, _| true).unwrap().weights_digest(),
+    );
     fs::write(&projector, vec![0; sound.len()]).unwrap();
     assert!(
-        store.verify_digest(&installed.path, &digest).is_err(),
+        store.verify_and_get_source_hashes(&installed.path, &digest).is_err(),
         "the projector is checked on every load"
     );
     fs::write(&projector, sound).unwrap();
@@ -284,7 +286,7 @@ async fn models_of_other_programs_are_offered_and_linked() {
         ),
     ];
     let root = |name: &str| vec![dir.path().join(name)];
-    let store = ModelStore::new(dir.path(), 0).with_caches(ExternalModelCaches {
+    let store = ModelStore::new(dir.path(), 0).with_external_caches(ExternalModelCaches {
         ollama: root("ollama"),
         lm_studio: root("studio"),
         hub: root("hub"),
@@ -292,7 +294,7 @@ async fn models_of_other_programs_are_offered_and_linked() {
     let offered = store.list(&ModelCatalogue::default()).unwrap();
     assert_eq!(
         offered.iter().map(|it| (it.name.as_str(), it.presence)).collect::<Vec<_>>(),
-        [("story:1b", Presence::Cached), ("tiny-f32", Presence::Cached)]
+        [("story:1b", ModelInstallState::Cached), ("tiny-f32", ModelInstallState::Cached)]
     );
     let hub = Repository::serve([("m-F32.gguf", hubs)]).await;
     for (text, inode) in expected {
@@ -350,7 +352,7 @@ async fn an_engine_is_installed_only_if_its_digest_matches_and_it_starts() {
     let install = async |server: &Repository, build| {
         let mut config = live::config(dir.path());
         config.inference.models.engine_releases = format!("{}/files/releases", server.url);
-        engine::install(&config, Some(build), Arc::new(|_| {}))
+        engine::install_llama_cpp(&config, Some(build), Arc::new(|_| {}))
             .await
             .map_err(|error| error.to_string())
     };

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use bizra_backends::models::ModelStore;
-use bizra_config::{Config, Engine, ModelSettings};
+use bizra_config::{Config, EngineSelection, ModelSettings};
 use bizra_omega::node::{self, Node};
 use bizra_proof::digest::sha256_hex;
 use candle_core::quantized::gguf_file;
@@ -394,10 +394,10 @@ async fn auto_skips_a_slower_llama_cpp_where_both_engines_can_answer() {
     let with_grammar = json!({ "prompt": "Once", "max_tokens": 1, "grammar": "root ::= \"a\"" });
     let once = MODEL.len() as u64 * 2;
     for (engine, memory_bytes, body, expected) in [
-        (Engine::Auto, 0, &short, "bizra-omega"),
-        (Engine::Auto, once, &short, "llama.cpp"),
-        (Engine::Auto, 0, &with_grammar, "llama.cpp"),
-        (Engine::LlamaServer, 0, &short, "llama.cpp"),
+        (EngineSelection::Auto, 0, &short, "bizra-omega"),
+        (EngineSelection::Auto, once, &short, "llama.cpp"),
+        (EngineSelection::Auto, 0, &with_grammar, "llama.cpp"),
+        (EngineSelection::LlamaServer, 0, &short, "llama.cpp"),
     ] {
         (config.inference.edge.engine, config.inference.edge.memory_bytes) = (engine, memory_bytes);
         let (node, client) = start(config.clone()).await;

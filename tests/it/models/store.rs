@@ -5,7 +5,7 @@ use std::fs;
 use bizra_backends::models::{
     InstalledModel, ModelStore, ModelStoreError, StopFlag, installed_models, lock_model_file,
 };
-use bizra_domain::model_store::Presence;
+use bizra_domain::model_store::ModelInstallState;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::listing::FileIntegrityStatus;
 
@@ -148,17 +148,17 @@ fn a_model_in_use_is_kept_unless_it_is_forced() {
     let (first, second) = (lock_model_file(&path).unwrap(), lock_model_file(&path).unwrap());
     let presence = || place.store.list(&ModelCatalogue::default()).unwrap()[0].presence;
     drop(first);
-    assert_eq!(presence(), Presence::Loaded);
+    assert_eq!(presence(), ModelInstallState::Loaded);
     let error = place.remove("a", false).unwrap_err();
     assert!(matches!(error, ModelStoreError::InUse(_)), "{error}");
     assert_eq!(installed_models(place.dir.path()).unwrap().len(), 1);
     drop(second);
     // A child forked by another test shares the lock until it calls exec.
     let began = std::time::Instant::now();
-    while presence() == Presence::Loaded && began.elapsed().as_secs() < 10 {
+    while presence() == ModelInstallState::Loaded && began.elapsed().as_secs() < 10 {
         std::thread::yield_now();
     }
-    assert_eq!(presence(), Presence::Installed);
+    assert_eq!(presence(), ModelInstallState::Installed);
     let held = lock_model_file(&path).unwrap();
     place.remove("a", true).unwrap();
     assert!(!path.exists() && installed_models(place.dir.path()).unwrap().is_empty());

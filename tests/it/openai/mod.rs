@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use bizra_backends::model_server::{ModelServer, ServerKind};
 use bizra_backends::upstream::{ConnectOptions, ServerTimeouts};
-use bizra_config::{ApiKey, ModelServerConfig};
+use bizra_config::{ModelServerApiKey, ModelServerConfig};
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{AnswerChunk, BackendError, FinishReason, Tier, TimeoutStage};
 use bizra_omega::messages::addr::Deadline;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use double::{
     Chunk, MockOpenAi, NAME, Script, access, backend, done, endless, finish, line, reset, start,
     text_chunk, usage,
@@ -115,7 +115,7 @@ async fn optional_parameters_that_a_server_rejects_are_dropped() {
         max_tokens: Some(32_000),
         reasoning_effort: Some("high".into()),
         prompt_role: Role::Assistant,
-        history: vec![ChatTurn::user("why?")],
+        history: vec![ChatMessage::user("why?")],
         ..raw()
     };
     let generated = ask(&addr, begun, None).await.unwrap();
@@ -459,7 +459,7 @@ async fn a_caller_gets_the_partial_answer_before_its_timeout() {
     config.inference.openai = vec![ModelServerConfig {
         name: "double".into(),
         url: double.serve().await,
-        api_key: ApiKey::new("sk-right"),
+        api_key: ModelServerApiKey::new("sk-right"),
         ..ModelServerConfig::default()
     }];
     let node = bizra_omega::node::start(config).await.unwrap();
@@ -627,7 +627,7 @@ async fn a_request_is_retried_on_the_next_incarnation() {
     let task = tokio::spawn(async move { ask(&addr, raw(), None).await });
     until(|| !double.asked.lock().unwrap().is_empty()).await;
     double.script(Script::Stream(vec![text_chunk("whole"), finish("stop"), done()]));
-    inject_fault(&root, NAME, Fault::Panic).await;
+    inject_fault(&root, NAME, InjectableFault::Panic).await;
     tokio::time::timeout(20 * SECOND, upstream.closed()).await.expect("the first one is aborted");
     assert_eq!(task.await.unwrap().unwrap().text, "whole");
 }

@@ -10,13 +10,13 @@ use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::table::PatternSubmitOutcome;
 use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
-    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSource,
+    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
     PatternTags,
 };
 use bizra_omega::actors::pattern_memory;
 use bizra_omega::messages::event::{Event, EventOrLag, PatternEvent, Topic};
 use bizra_omega::messages::pattern_memory::PatternMemoryError;
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_store::Store;
 
 use crate::patterns::fixture::{PatternFixture, PatternSetup, lesson, pattern_fixture, text};
@@ -46,8 +46,10 @@ async fn a_pattern_is_recalled_by_similarity_until_forgotten() {
     let query = "Ask before you delete a file.";
     assert_eq!(house.near(query, tagged("style")).await.len(), 1);
     assert_eq!(house.near(query, tagged("place")).await.len(), 0);
-    let of =
-        |source: &str| RecallFilter { source: Some(PatternSource::new(source).unwrap()), ..none() };
+    let of = |source: &str| RecallFilter {
+        source: Some(PatternSubmitterName::new(source).unwrap()),
+        ..none()
+    };
     assert_eq!(house.near(query, of("a")).await.len(), 1);
     assert_eq!(house.near(query, of("b")).await.len(), 0);
     assert_eq!(
@@ -98,7 +100,7 @@ async fn vectors_of_different_embedders_are_never_compared() {
         let lesson = PatternDraft::new(
             &format!("by version {version}"),
             PatternTags::default(),
-            PatternSource::new("a").unwrap(),
+            PatternSubmitterName::new("a").unwrap(),
             Some(position(version)),
         );
         assert_eq!(house.learned(lesson.unwrap()).await.learning, PatternSubmitOutcome::New);
@@ -193,7 +195,7 @@ async fn uses_are_persisted_and_unused_patterns_decay() {
     assert_eq!(found.confidence_at(30 * DAY_MS).value(), 0.7);
     assert_eq!(house.near("a text to use", none()).await.len(), 1);
     // A graceful stop persists the use counts.
-    inject_fault(&house.root, pattern_memory::NAME, Fault::Stop).await;
+    inject_fault(&house.root, pattern_memory::NAME, InjectableFault::Stop).await;
     assert_eq!(house.stats().await.held.patterns, 1);
     let found = house.find(id).await.unwrap().pattern;
     assert_eq!((found.uses, found.used_at_ms), (9, 30 * DAY_MS));
@@ -204,7 +206,12 @@ async fn uses_are_persisted_and_unused_patterns_decay() {
 async fn acknowledged_patterns_survive_every_fault() {
     let house = pattern_fixture(PatternSetup::default()).await;
     let mut known = Vec::new();
-    for (number, fault) in (1..).zip([Fault::Panic, Fault::Error, Fault::Stop, Fault::Kill]) {
+    for (number, fault) in (1..).zip([
+        InjectableFault::Panic,
+        InjectableFault::Error,
+        InjectableFault::Stop,
+        InjectableFault::Kill,
+    ]) {
         known.push(house.learned(lesson(&text(number), &[], "a")).await.pattern.id);
         inject_fault(&house.root, pattern_memory::NAME, fault).await;
         for (at, id) in (1..).zip(&known) {
@@ -310,7 +317,12 @@ async fn memory_and_store_agree_while_the_actor_is_killed_all_the_time() {
         .collect();
     let mut faults = 0;
     while faults < 40 {
-        let fault = [Fault::Kill, Fault::Panic, Fault::Error, Fault::Stop][faults % 4];
+        let fault = [
+            InjectableFault::Kill,
+            InjectableFault::Panic,
+            InjectableFault::Error,
+            InjectableFault::Stop,
+        ][faults % 4];
         let name = pattern_memory::NAME.to_owned();
         // Fails while the actor is between two incarnations.
         if house.root.addr().inject_fault(soon(), name, fault).await.unwrap().is_ok() {

@@ -7,7 +7,7 @@ use bizra_domain::pattern::{PatternError, PatternId};
 use bizra_omega::actors::{consensus, pattern_memory};
 use bizra_omega::messages::event::{Event, EventOrLag, PatternEvent, Topic};
 use bizra_omega::messages::pattern_memory::{PatternElevationOutcome, PatternMemoryError};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
 
 use crate::patterns::fixture::{PatternFixture, PatternSetup, lesson, pattern_fixture};
@@ -38,7 +38,7 @@ async fn a_candidate_is_elevated_by_a_decision_and_the_record_says_the_node_was_
     let PatternElevationOutcome { pattern, record } = house.elevate(id).await.unwrap();
     let record = record.unwrap();
     assert_eq!(record.status(), "committed");
-    assert_eq!((record.verify(), record.mode().as_str()), (Ok(()), "solo"));
+    assert_eq!((record.verify(), record.federation_mode().as_str()), (Ok(()), "solo"));
     assert_eq!(record.proposal.pattern_id(), id.to_string());
     assert_eq!(record.to_json()["proposal"]["content"], "Ask before you act.");
     let elevation = pattern.elevation.unwrap();
@@ -114,7 +114,10 @@ async fn overlong_content_cannot_be_proposed() {
 #[tokio::test]
 async fn a_decision_made_during_a_crash_is_still_applied() {
     let house = pattern_fixture(PatternSetup::default()).await;
-    for (turn, fault) in [Fault::Kill, Fault::Panic, Fault::Error].into_iter().enumerate() {
+    for (turn, fault) in [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Error]
+        .into_iter()
+        .enumerate()
+    {
         let id = candidate(
             &house,
             &format!("Rule {turn}: {}", crate::patterns::fixture::text(turn as u64)),

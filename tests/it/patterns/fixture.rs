@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_domain::embedding::ngram::NgramEmbedder;
-use bizra_domain::federation::ProposalLimits;
+use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_domain::pattern::feedback::PatternFeedback;
-use bizra_domain::pattern::table::PatternLearnResult;
+use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{
     PatternMemoryStats, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
 use bizra_domain::pattern::{
-    PatternDraft, PatternError, PatternId, PatternLimits, PatternPagination, PatternSource,
+    PatternDraft, PatternError, PatternId, PatternLimits, PatternPagination, PatternSubmitterName,
     PatternTags, PatternWithContent,
 };
 use bizra_gates::constitution::Constitution;
@@ -81,7 +81,7 @@ pub(crate) async fn pattern_fixture(floor: PatternSetup) -> PatternFixture {
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
-        bounds: ProposalLimits::default(),
+        bounds: ProposalRetentionLimits::default(),
         now_ms,
         events: events.clone(),
         meter: metrics.federation_meter(),
@@ -112,7 +112,7 @@ pub(crate) async fn pattern_fixture(floor: PatternSetup) -> PatternFixture {
 /// Returns a pattern to learn, with this content.
 pub(crate) fn lesson(content: &str, tags: &[&str], source: &str) -> PatternDraft {
     let tags = PatternTags::new(tags.iter().map(|&tag| tag.to_owned()).collect()).unwrap();
-    PatternDraft::new(content, tags, PatternSource::new(source).unwrap(), None).unwrap()
+    PatternDraft::new(content, tags, PatternSubmitterName::new(source).unwrap(), None).unwrap()
 }
 
 /// Returns a text that is dissimilar to the text of any other number.
@@ -138,12 +138,12 @@ impl PatternFixture {
     pub(crate) async fn learn(
         &self,
         lessons: Vec<PatternDraft>,
-    ) -> Result<Vec<Result<PatternLearnResult, PatternError>>, PatternMemoryError> {
+    ) -> Result<Vec<Result<PatternInsertReport, PatternError>>, PatternMemoryError> {
         let ask = |reply| PatternMemoryMsg::Learn { lessons: lessons.clone(), reply };
         self.ask(ask).await.unwrap()
     }
 
-    pub(crate) async fn learned(&self, lesson: PatternDraft) -> PatternLearnResult {
+    pub(crate) async fn learned(&self, lesson: PatternDraft) -> PatternInsertReport {
         self.learn(vec![lesson]).await.unwrap().pop().unwrap().unwrap()
     }
 

@@ -134,7 +134,7 @@ async fn a_member_that_joined_after_the_stream_began_continues_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_sleeps_is_given_up_for_its_missed_heartbeats() {
     let laptop = machine(99, false).await;
-    let invitation = Invitation::from_line(&laptop.invite(2).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&laptop.invite(2).await).unwrap();
     let mut members = JoinSet::new();
     // Heartbeats count only if there is a standby. Neither continues, so that the error names the cause.
     for member in [100, 101].map(RoguePeer::new) {
@@ -149,16 +149,17 @@ async fn a_member_that_sleeps_is_given_up_for_its_missed_heartbeats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_probe_that_a_restart_swallowed_does_not_mark_the_member_as_down() {
     let laptop = machine(102, false).await;
-    let invitation = Invitation::from_line(&laptop.invite(1).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&laptop.invite(1).await).unwrap();
     let crashed = RoguePeer::new(103);
-    let mut probes = crashed.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
+    let mut probes = crashed.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
     crashed.enter(&invitation).await;
     loop {
         let (_, mut frames) = probes.next().await.unwrap();
         let _: MembershipRequest = frames.receive_request().await.unwrap();
         if laptop.peers().await[0]["state"] == "alive" {
             let restarted = RoguePeer::new(103);
-            let mut probes = restarted.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
+            let mut probes =
+                restarted.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
             restarted.ask(&invitation, &MembershipRequest::Sync { digest: String::new() }).await;
             // The unanswered probe has timed out by the time of the next.
             let _next = probes.next().await;

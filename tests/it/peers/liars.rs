@@ -102,8 +102,8 @@ impl RoguePeer {
     /// Answers as a member that lies.
     pub(super) async fn deceive(&self, lie: Lie) {
         let mut held = Vec::new();
-        let mut questions = self.network.accept(MEMBERSHIP_PROTOCOL).unwrap();
-        let mut prompts = self.network.accept(WORK_PROTOCOL).unwrap();
+        let mut questions = self.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+        let mut prompts = self.network.accept_protocol_streams(WORK_PROTOCOL).unwrap();
         loop {
             tokio::select! {
                 Some((_, mut frames)) = questions.next() => {
@@ -149,7 +149,7 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
     let (host, honest) = tokio::join!(machine(30, true), machine(31, true));
     let line = host.invite(4).await;
     assert_eq!(honest.join(&line).await.0, 200);
-    let invitation = Invitation::from_line(&line).unwrap();
+    let invitation = Invitation::from_base64url_line(&line).unwrap();
     let lies = [(32, Lie::Altered), (33, Lie::Old), (34, Lie::OtherModel)];
     let (mut ids, mut lying) = (Vec::new(), tokio::task::JoinSet::new());
     for (last, lie) in lies {
@@ -231,7 +231,7 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
 #[tokio::test(flavor = "multi_thread")]
 async fn text_without_a_proof_is_checked_too() {
     let (host, liar) = (machine(66, true).await, RoguePeer::new(67));
-    liar.enter(&Invitation::from_line(&host.invite(1).await).unwrap()).await;
+    liar.enter(&Invitation::from_base64url_line(&host.invite(1).await).unwrap()).await;
     let story = async {
         host.until("its model", |peers| peers.iter().any(has_model)).await;
         let backend = host.peers().await[0]["node_id"].clone();
@@ -251,7 +251,8 @@ async fn a_member_that_floods_others_is_avoided_and_the_rest_notice_nothing() {
     let (host, honest) = tokio::join!(machine(35, false), machine(36, true));
     let line = host.invite(2).await;
     assert_eq!(honest.join(&line).await.0, 200);
-    let (flooder, invitation) = (RoguePeer::new(37), Invitation::from_line(&line).unwrap());
+    let (flooder, invitation) =
+        (RoguePeer::new(37), Invitation::from_base64url_line(&line).unwrap());
     flooder.enter(&invitation).await;
     let flood = async {
         let question = MembershipRequest::Sync { digest: String::new() };
@@ -306,7 +307,7 @@ async fn a_node_without_the_model_compares_those_that_have_it() {
     let (code, report) = compare(2).await;
     assert_eq!(code, 0, "{report}");
     let liar = RoguePeer::new(41);
-    liar.enter(&Invitation::from_line(&line).unwrap()).await;
+    liar.enter(&Invitation::from_base64url_line(&line).unwrap()).await;
     tokio::spawn(async move { liar.deceive(Lie::OtherModel).await });
     let (code, report) = compare(3).await;
     assert_eq!(code, 1, "{report}");
@@ -325,7 +326,7 @@ async fn a_node_without_the_model_compares_those_that_have_it() {
 async fn answer_of(last: u8, lie: Lie) -> Value {
     let host = trust::start(trust::fresh(last), |it| it.inference.pool.first_token_ms = 3000).await;
     let liar = RoguePeer::new(last + 1);
-    liar.enter(&Invitation::from_line(&host.invite(1).await).unwrap()).await;
+    liar.enter(&Invitation::from_base64url_line(&host.invite(1).await).unwrap()).await;
     let asking = async {
         host.until("its model", |peers| peers.iter().any(has_model)).await;
         host.ask(
@@ -355,7 +356,7 @@ async fn a_silent_member_is_given_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_identity_does_not_reset_reputation() {
     let host = machine(87, false).await;
-    let invitation = Invitation::from_line(&host.invite(1).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
     let liar = RoguePeer::new(88);
     liar.enter(&invitation).await;
     let story = async {
@@ -374,7 +375,7 @@ async fn a_new_identity_does_not_reset_reputation() {
         card.transport_signature =
             liar.key.sign(SignaturePurpose::Member, &statement).signature.to_hex();
         let join = MembershipRequest::Join {
-            secret: Invitation::from_line(&host.invite(1).await).unwrap().secret,
+            secret: Invitation::from_base64url_line(&host.invite(1).await).unwrap().secret,
             card,
         };
         assert!(matches!(liar.ask(&invitation, &join).await, MembershipResponse::Done { .. }));

@@ -1,6 +1,6 @@
 //! Tests of limited trust between members: prompt routing, roles, blocking and limits.
 
-use bizra_config::ApiKey;
+use bizra_config::ModelServerApiKey;
 
 use super::*;
 use crate::ledger::key;
@@ -128,7 +128,7 @@ async fn members_get_default_limits_and_no_backend_that_has_a_key() {
     let (free, paid) = (Upstream::start("free").await, Upstream::start("paid").await);
     let host = start(fresh(75), |config| {
         config.inference.openai = vec![paid.config(), free.config()];
-        config.inference.openai[0].api_key = ApiKey::new("sk-upstream");
+        config.inference.openai[0].api_key = ModelServerApiKey::new("sk-upstream");
         config.gossip.member_tokens_per_day = 100;
     })
     .await;

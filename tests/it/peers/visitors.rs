@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::Agent;
 use bizra_agents::permit::{AgentCapabilityGrant, AgentPermit};
-use bizra_agents::turn::code_digest;
+use bizra_agents::turn::wasm_component_digest;
 use bizra_p2p::FrameStream;
 
 use super::*;
@@ -19,7 +19,7 @@ async fn host() -> (Machine, Invitation) {
     config.agents.visitors_max = 2;
     let node = node::start(config).await.unwrap();
     let machine = Machine { client: Client::new(node.address(), dir.path()), node, dir, host };
-    let invitation = Invitation::from_line(&machine.invite(1).await).unwrap();
+    let invitation = Invitation::from_base64url_line(&machine.invite(1).await).unwrap();
     (machine, invitation)
 }
 
@@ -44,7 +44,7 @@ async fn an_in_doubt_source_retries_until_it_has_a_valid_receipt() {
     let (home, invitation) = host().await;
     let member = member(&invitation).await;
     home.until("the member", |peers| peers.iter().any(has_model)).await;
-    let mut streams = member.network.accept(AGENTS).unwrap();
+    let mut streams = member.network.accept_protocol_streams(AGENTS).unwrap();
     let mut next = async || {
         let (_, mut frames) =
             tokio::time::timeout(60 * SECOND, streams.next()).await.unwrap().unwrap();
@@ -83,7 +83,7 @@ async fn a_destination_takes_the_permitted_code_of_a_member_once() {
     let mut permit = AgentPermit {
         agent: "a".repeat(32),
         name: "guest".into(),
-        code: code_digest(code.as_bytes()),
+        code: wasm_component_digest(code.as_bytes()),
         grant: AgentCapabilityGrant::default(),
         issued_ms: clock::now_unsigned_ms(),
         issuer: member.key.public_key().to_hex(),

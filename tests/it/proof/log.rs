@@ -36,8 +36,8 @@ fn detail(report: &VerifyReport) -> String {
 async fn a_batch_of_envelopes_is_answered_as_its_items_one_by_one() {
     let desk = desk().await;
     let parent = desk.create(&draft(1, json!("parent"))).await.unwrap();
-    let known = ParentRef { id: parent.head.id, content_hash: parent.head.content_hash };
-    let lie = ParentRef { content_hash: [0; 32], ..known.clone() };
+    let known = ParentEnvelopeRef { id: parent.head.id, content_hash: parent.head.content_hash };
+    let lie = ParentEnvelopeRef { content_hash: [0; 32], ..known.clone() };
     let mut items = Vec::new();
     for number in 0..120_u8 {
         let provenance = match number % 3 {
@@ -91,17 +91,17 @@ async fn a_foreign_envelope_is_a_known_parent_once_consumed() {
     let desk = desk_with(|| CLOCK.load(Ordering::SeqCst), ReplayWindowLimits::default()).await;
     let parent = foreign(&NodeKey::from_secret(&[9; 32]), draft(1, json!("parent")));
     let hash = from_hex(parent["content_hash"].as_str().unwrap()).unwrap();
-    let known = ParentRef { id: EnvelopeId([1; 16]), content_hash: hash };
+    let known = ParentEnvelopeRef { id: EnvelopeId([1; 16]), content_hash: hash };
     let child =
         EnvelopeDraft { provenance: vec![known.clone()], ttl_s: 3600, ..draft(2, json!("child")) };
     let child = desk.create(&child).await.unwrap();
     assert_eq!(detail(&desk.verify(&child.to_value()).await), "unresolved: 1 of 1 parents");
     assert!(desk.consume(&parent).await.is_valid());
     assert_eq!(detail(&desk.verify(&child.to_value()).await), "resolved: 1 of 1 parents");
-    inject_fault(&desk.root, "envelope", Fault::Kill).await;
+    inject_fault(&desk.root, "envelope", InjectableFault::Kill).await;
     assert_eq!(detail(&desk.verify(&child.to_value()).await), "resolved: 1 of 1 parents");
     // Other nodes choose their own ids, so different content under the same id is an unknown parent, not a forgery.
-    let other = ParentRef { content_hash: [0; 32], ..known };
+    let other = ParentEnvelopeRef { content_hash: [0; 32], ..known };
     let other = EnvelopeDraft { provenance: vec![other], ..draft(3, json!("child")) };
     let other = desk.create(&other).await.unwrap();
     let report = desk.verify(&other.to_value()).await;
@@ -125,7 +125,7 @@ async fn a_window_that_is_full_refuses_every_sender_also_after_a_restart() {
     // One sender cannot use the other senders' slots.
     assert_eq!(desk.consume(&of(1, 3)).await.code, Some(RejectCode::RejectQuota));
     assert!(desk.consume(&of(2, 1)).await.is_valid());
-    for fault in [Fault::Kill, Fault::Panic] {
+    for fault in [InjectableFault::Kill, InjectableFault::Panic] {
         assert_eq!(desk.consume(&of(3, 1)).await.code, Some(RejectCode::RejectQuota));
         // Stored nonces are not evicted.
         assert_eq!(desk.consume(&of(1, 1)).await.code, Some(RejectCode::RejectReplay));
@@ -146,7 +146,7 @@ async fn the_log_records_each_envelope_with_its_time_and_constitution() {
         desk.create(&draft).await.unwrap();
     }
     made.sort_by_key(|head| std::cmp::Reverse((head.at_ms, head.id)));
-    inject_fault(&desk.root, "envelope", Fault::Kill).await;
+    inject_fault(&desk.root, "envelope", InjectableFault::Kill).await;
     let page = EnvelopeLogPageQuery { limit: usize::MAX, since_ms: i64::MIN, after: None };
     assert_eq!(desk.log(page).await, made);
     assert_eq!(

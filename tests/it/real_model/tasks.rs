@@ -246,7 +246,7 @@ async fn a_new_engine_is_used_without_a_restart() {
     let server = release(&format!("exec {} \"$@\"", fetched("BIZRA_TEST_LLAMA_SERVER"))).await;
     let mut config = live::config(dir.path());
     config.inference.models.engine_releases = format!("{}/files/releases", server.url);
-    engine::install(&config, Some(LlamaCppBuild::Cpu), Arc::new(|_| {})).await.unwrap();
+    engine::install_llama_cpp(&config, Some(LlamaCppBuild::Cpu), Arc::new(|_| {})).await.unwrap();
     assert!(engine_of(&ok(&client, "/v1/completions", body).await).starts_with("llama.cpp"));
     assert_eq!(client.get("/api/v1/inference/backends").await.1["backends"][0]["parallel"], 4);
     drop(node);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bizra_domain::inference::{BackendError, InferenceError, Tier, TimeoutStage};
 use bizra_omega::actors::inference_router::NAME;
 use bizra_omega::messages::event::{Event, EventOrLag, InferenceEvent, Topic};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -247,7 +247,7 @@ async fn a_restart_of_the_router_closes_its_breakers() {
     ] {
         assert!(metrics.contains(line), "{line} in {metrics}");
     }
-    inject_fault(&house.root, NAME, Fault::Error).await;
+    inject_fault(&house.root, NAME, InjectableFault::Error).await;
     let answer = house.generate(Some("local")).await.unwrap();
     assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "unavailable"));
     let closed = "bizra_inference_breaker{backend=\"local\",state=\"closed\"} 1";

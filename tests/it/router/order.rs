@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use bizra_domain::inference::conversation::ChatTurn;
+use bizra_domain::inference::conversation::ChatMessage;
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolChoice};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolChoice};
 use bizra_domain::inference::{AnswerChunk, BackendError, InferenceError, Tier, TimeoutStage};
 use bizra_gates::constitution::{Constitution, DEFAULT_TOML};
 use bizra_omega::messages::addr::Deadline;
@@ -74,7 +74,7 @@ async fn the_next_turn_goes_where_the_last_one_was() {
     let backends = names.map(|name| Scripted::new(name, Tier::Local, &[HELLO; 6]));
     let house = router_fixture(&backends).await;
     let turns = |said: &[&str]| {
-        let roles = [ChatTurn::user, ChatTurn::assistant].into_iter().cycle();
+        let roles = [ChatMessage::user, ChatMessage::assistant].into_iter().cycle();
         let turns = roles.zip(said).map(|(turn, text)| turn((*text).to_owned()));
         RawInferenceRequest::from_messages(turns.collect()).unwrap()
     };
@@ -115,7 +115,10 @@ async fn incapable_backends_are_skipped_and_reported_if_none_remains() {
 #[tokio::test]
 async fn an_answer_that_violates_its_format_is_rejected() {
     for (more, reason) in [
-        (RawInferenceRequest { format: Some(AnswerFormat::JsonObject), ..raw(None) }, "not JSON"),
+        (
+            RawInferenceRequest { format: Some(StructuredOutputFormat::JsonObject), ..raw(None) },
+            "not JSON",
+        ),
         (
             RawInferenceRequest {
                 tools: vec![Tool { name: "f".into(), description: None, parameters: json!({}) }],

@@ -127,7 +127,9 @@ async fn answer_text_need_not_be_stored() {
     node.shutdown().await;
     drop(node);
     let (store, id) = (Store::open(dir.path(), 0).unwrap(), EnvelopeId::from_text(id).unwrap());
-    assert!(store.find_envelope_head(id).unwrap().is_some() && store.find_envelope(id) == Ok(None));
+    assert!(
+        store.find_envelope_summary(id).unwrap().is_some() && store.find_envelope(id) == Ok(None)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,14 +12,14 @@ use bizra_domain::restart::{
     Backoff, ChildRestartPolicy, RestartIntensity, SupervisorRestartPolicy,
 };
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
-use bizra_omega::actors::consensus::SharedChainState;
+use bizra_omega::actors::consensus::ConsensusStateAcrossRestarts;
 use bizra_omega::actors::gate_chain::GateChainActor;
 use bizra_omega::actors::gossip::GossipActor;
 use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Deadline, Reply};
 use bizra_omega::messages::event::EventBus;
 use bizra_omega::messages::identity::IdentityMsg;
-use bizra_omega::messages::supervisor::{ActorInfo, ActorState, Fault};
+use bizra_omega::messages::supervisor::{ActorInfo, ActorState, InjectableFault};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, LivenessSettings, RootSupervisor, SupervisorSettings};
 use bizra_p2p::link::PeerRoutingEntry;
@@ -259,8 +259,8 @@ pub(crate) fn gate_chain_actor(gates: &GateRunner, store: &Arc<Store>) -> GateCh
 }
 
 /// Returns the consensus setup of a node that never joins a federation.
-pub(crate) fn standalone_chain() -> SharedChainState {
-    SharedChainState::new(Default::default(), Default::default(), Duration::MAX)
+pub(crate) fn standalone_chain() -> ConsensusStateAcrossRestarts {
+    ConsensusStateAcrossRestarts::new(Default::default(), Default::default(), Duration::MAX)
 }
 
 /// Returns a gossip actor without any invitations.
@@ -333,7 +333,7 @@ pub(crate) async fn root(
     settings: &SupervisorSettings,
     children: Vec<ChildSpec>,
 ) -> RootSupervisor {
-    let addr = RootSupervisor::address(&settings.metrics);
+    let addr = RootSupervisor::create_addr(&settings.metrics);
     RootSupervisor::start(addr, settings.clone(), children).await.unwrap()
 }
 
@@ -346,7 +346,7 @@ pub(crate) async fn single_child_tree() -> (RootSupervisor, Addr<FragileMsg>, Jo
     (root(&settings, vec![spec]).await, addr, journal)
 }
 
-pub(crate) async fn inject_fault(root: &RootSupervisor, name: &str, fault: Fault) {
+pub(crate) async fn inject_fault(root: &RootSupervisor, name: &str, fault: InjectableFault) {
     root.addr()
         .inject_fault(Deadline::after(SECOND), name.to_owned(), fault)
         .await

@@ -1,6 +1,6 @@
 //! Test fixture: a node in front of a scripted model server, and requests to it in each API.
 
-use bizra_config::{ApiKey, Config, ModelServerConfig};
+use bizra_config::{Config, ModelServerApiKey, ModelServerConfig};
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -26,7 +26,7 @@ pub(crate) async fn scripted(has_vision: bool, change: impl FnOnce(&mut Config))
     double.models.lock().unwrap()["data"][0]["type"] =
         if has_vision { "vlm" } else { "llm" }.into();
     let mut config = live::config(dir.path());
-    let (url, api_key) = (double.serve().await, ApiKey::new("sk-right"));
+    let (url, api_key) = (double.serve().await, ModelServerApiKey::new("sk-right"));
     config.inference.openai =
         vec![ModelServerConfig { name: "double".into(), url, api_key, ..Default::default() }];
     config.supervisor.heartbeat_deadline_ms = 30_000;

@@ -132,7 +132,7 @@ async fn check(
     Json(content): Json<Content>,
 ) -> Result<Json<Checked>, StatusCode> {
     let score = |value| Score::try_from(value).map_err(|_| StatusCode::BAD_REQUEST);
-    let mut input = GateInput::text(content.content);
+    let mut input = GateInput::from_plain_text(content.content);
     input.snr_claim = Some(score(content.snr_score)?);
     input.ihsan_claim = Some(score(content.ihsan_score)?);
 
@@ -147,7 +147,7 @@ async fn check(
     };
     Ok(Json(Checked {
         passed: receipt.passed(),
-        code: receipt.code().map(|code| code.as_str()),
+        code: receipt.rejection_code().map(|code| code.as_str()),
         results: receipt.verdicts().iter().map(result).collect(),
         constitution_digest: receipt.constitution_digest().to_string(),
     }))

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use bizra_gates::snr::words::hash_of;
+use bizra_gates::snr::words::hash_lowercase_word;
 
 use crate::markup;
 
@@ -42,7 +42,7 @@ pub(crate) fn paragraphs(path: &Path, formats: Formats) -> io::Result<Vec<String
             let words = paragraph.split_whitespace().count();
             if WORDS.contains(&words)
                 && markup::is_prose(&paragraph)
-                && seen.insert(hash_of(&paragraph.to_ascii_lowercase()))
+                && seen.insert(hash_lowercase_word(&paragraph.to_ascii_lowercase()))
             {
                 found.push(paragraph);
             }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use bizra_gates::snr::words::{hash_of, mix_hash_bits};
+use bizra_gates::snr::words::{hash_lowercase_word, mix_hash_bits};
 use bizra_gates::snr::{SnrError, measure_snr};
 
 /// The constitution's threshold.
@@ -89,7 +89,7 @@ fn long_words(paragraphs: &[String]) -> Vec<String> {
 
 /// Transforms a paragraph into a text of this class; `None` if the paragraph is unsuitable.
 fn made(class: Class, text: &str, long: &[String], seed: u64) -> Option<String> {
-    let mut random = Random(seed ^ hash_of(&text.to_ascii_lowercase()) ^ class as u64);
+    let mut random = Random(seed ^ hash_lowercase_word(&text.to_ascii_lowercase()) ^ class as u64);
     let mut words: Vec<&str> = text.split_whitespace().collect();
     match class {
         Class::Prose => Some(text.to_owned()),

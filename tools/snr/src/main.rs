@@ -120,7 +120,7 @@ fn evaluate(args: &[&str]) -> Result<ExitCode, Failure> {
     let mut figures = String::new();
     let outcomes = eval::run(&found, seed, |row| {
         let (score, evidence) = match &row.score {
-            Ok(snr) => (format!("{:.4}", snr.score.value()), snr.evidence().to_string()),
+            Ok(snr) => (format!("{:.4}", snr.score.value()), snr.to_evidence_json().to_string()),
             Err(reason) => ("-".to_owned(), reason.to_string()),
         };
         if values[2].is_some() {

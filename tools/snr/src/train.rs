@@ -6,13 +6,14 @@ use std::path::Path;
 
 use bizra_gates::snr::classes::{
     CAPITAL, CLASSES, CLUSTER, END, FUNCTION, NUMBER, SentenceSplitter,
-    is_capitalized_mid_sentence, out_of_vocabulary_class, punctuation_class, sentence_start_class,
+    class_before_sentence_start, is_capitalized_mid_sentence, out_of_vocabulary_class,
+    punctuation_class,
 };
 use bizra_gates::snr::tables::{
     COMMON, DIGEST, FOREIGN, FOREIGN_MAX, LENGTH, MAGIC, PAIRS, SLOTS, TRIGRAMS, VOCABULARY,
     table_slot_and_fingerprint, trigram_index,
 };
-use bizra_gates::snr::words::{Punctuation, TextToken, WordKind, hash_of, tokenize};
+use bizra_gates::snr::words::{Punctuation, TextToken, WordKind, hash_lowercase_word, tokenize};
 
 use crate::clusters;
 use crate::corpus::{Formats, paragraphs};
@@ -99,7 +100,7 @@ impl Counts {
             match token {
                 TextToken::Word(word) => {
                     if sentence.is_empty() {
-                        sentence.push(Type::Class(sentence_start_class(&word)));
+                        sentence.push(Type::Class(class_before_sentence_start(&word)));
                     } else if is_capitalized_mid_sentence(&word, false) {
                         sentence.push(Type::Class(CAPITAL));
                     }
@@ -152,7 +153,7 @@ impl Counts {
     fn classes(&self, ranked: &[(u64, &str, u32)]) -> HashMap<u64, u8> {
         let mut classes: HashMap<u64, u8> = listed(ENGLISH)
             .zip(FUNCTION..CLUSTER)
-            .map(|(word, class)| (hash_of(word), class))
+            .map(|(word, class)| (hash_lowercase_word(word), class))
             .collect();
         assert_eq!(classes.len(), listed(ENGLISH).count(), "a function word is there twice");
         let free: Vec<u64> =
@@ -252,7 +253,10 @@ fn put_vocabulary(table: &mut [u8], ranked: &[(u64, &str, u32)], classes: &HashM
         ranked.iter().enumerate().map(|(rank, word)| (word.0, rank < COMMON_MAX)).collect();
     let known: Vec<u64> = all.iter().map(|word| word.0).collect();
     all.extend(
-        listed(ENGLISH).map(hash_of).filter(|hash| !known.contains(hash)).map(|h| (h, true)),
+        listed(ENGLISH)
+            .map(hash_lowercase_word)
+            .filter(|hash| !known.contains(hash))
+            .map(|h| (h, true)),
     );
     for (hash, is_common) in all {
         let (start, tag) = table_slot_and_fingerprint(hash);
@@ -273,9 +277,10 @@ fn put_foreign(table: &mut [u8], ranked: &[(u64, &str, u32)]) {
         .lines()
         .filter(|line| !line.starts_with('#'))
         .flat_map(|line| line.split_whitespace().skip(1))
-        .map(hash_of)
+        .map(hash_lowercase_word)
         .filter(|hash| {
-            !english.contains(hash) && !listed(ENGLISH).any(|word| hash_of(word) == *hash)
+            !english.contains(hash)
+                && !listed(ENGLISH).any(|word| hash_lowercase_word(word) == *hash)
         })
         .map(|hash| (hash >> 32) as u32)
         .collect();

@@ -1,11 +1,11 @@
 //! Supervision tree inspection and fault injection.
 
-use bizra_omega::domain::fault::Fault;
+use bizra_omega::domain::fault::InjectableFault;
 use bizra_omega::messages::handles::ActorHandles;
 use bizra_omega::messages::supervisor::ActorInfo;
 use serde_json::{Value, json};
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::running::{RunningNodeHandle, deadline_from_timeout};
@@ -17,7 +17,7 @@ pub(super) fn supervision_tree(running: &RunningNodeHandle, timeout: Option<f64>
     let ActorHandles { supervisor, .. } = running.handles.clone();
     running.spawn_with_permit(&running.limiters.supervisor, until, async move {
         let tree = supervisor.tree(until).await?;
-        Ok(Json(tree.iter().map(actor_json).collect()))
+        Ok(JsonCallOutput(tree.iter().map(actor_json).collect()))
     })
 }
 
@@ -28,11 +28,11 @@ pub(super) fn inject_fault(
     kind: &str,
     timeout: Option<f64>,
 ) -> Result<Call> {
-    let fault = Fault::from_name(kind).ok_or_else(|| {
-        let known = Fault::ALL.map(Fault::as_str).join(", ");
+    let fault = InjectableFault::from_name(kind).ok_or_else(|| {
+        let known = InjectableFault::ALL.map(InjectableFault::as_str).join(", ");
         invalid_argument("kind", "UNKNOWN_FAULT", format!("kind must be one of: {known}"))
     })?;
-    if fault != Fault::Error && !running.settings.may_inject_faults {
+    if fault != InjectableFault::Error && !running.settings.may_inject_faults {
         let message =
             format!("injecting the fault {kind} requires chaos.enabled in the configuration");
         return Err(invalid_argument("kind", "CHAOS_DISABLED", message));

@@ -5,14 +5,14 @@ use pyo3::prelude::*;
 use serde_json::Value;
 
 use super::call::IntoPythonResult;
-use crate::error::to_python;
+use crate::error::json_to_python;
 
 /// JSON result, converted to Python dictionaries, lists and scalars.
-pub(super) struct Json(pub(super) Value);
+pub(super) struct JsonCallOutput(pub(super) Value);
 
-impl IntoPythonResult for Json {
+impl IntoPythonResult for JsonCallOutput {
     fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        Ok(to_python(py, &self.0)?.unbind())
+        Ok(json_to_python(py, &self.0)?.unbind())
     }
 }
 
@@ -23,9 +23,9 @@ impl IntoPythonResult for () {
 }
 
 /// Result that PyO3 converts directly through `IntoPyObject`.
-pub(super) struct PyOutput<T>(pub(super) T);
+pub(super) struct IntoPyObjectCallOutput<T>(pub(super) T);
 
-impl<T> IntoPythonResult for PyOutput<T>
+impl<T> IntoPythonResult for IntoPyObjectCallOutput<T>
 where
     T: Send + 'static + for<'py> IntoPyObject<'py>,
 {

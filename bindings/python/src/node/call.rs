@@ -16,7 +16,7 @@ use crate::{exit, guard};
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Deferred conversion of a result to a Python object. Runs on the caller's thread with the GIL held.
-pub(super) type PyConverter = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
+pub(super) type DeferredPyConversion = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 /// Result of a node call that can be converted to a Python object.
 pub(super) trait IntoPythonResult: Send + 'static {
@@ -33,7 +33,7 @@ pub(super) struct CallResultCell {
 enum CallState {
     /// No result yet. Holds the asyncio future to wake, if any.
     Pending(Option<AsyncioWaker>),
-    Done(Result<PyConverter>),
+    Done(Result<DeferredPyConversion>),
     Taken,
 }
 
@@ -47,7 +47,7 @@ impl CallResultCell {
     }
 
     /// Stores the first outcome and wakes the waiters. Later outcomes are dropped.
-    fn set_outcome(&self, outcome: Result<PyConverter>) {
+    fn set_outcome(&self, outcome: Result<DeferredPyConversion>) {
         let mut state = self.lock();
         let CallState::Pending(sleeper) = &mut *state else {
             // The outcome may own values that must not be dropped under the lock.
@@ -78,7 +78,9 @@ impl CallCompleter {
     pub(super) fn complete<T: IntoPythonResult>(mut self, outcome: Result<T>) {
         if let Some(slot) = self.0.take() {
             slot.set_outcome(
-                outcome.map(|answer| -> PyConverter { Box::new(|py| answer.into_python(py)) }),
+                outcome.map(|answer| -> DeferredPyConversion {
+                    Box::new(|py| answer.into_python(py))
+                }),
             );
         }
     }
@@ -89,7 +91,7 @@ impl Drop for CallCompleter {
         if let Some(slot) = self.0.take() {
             slot.set_outcome(Err(match std::thread::panicking() {
                 true => Error::internal("the task running the call panicked"),
-                false => process::stopped_error(),
+                false => process::node_stopped_error(),
             }));
         }
     }

@@ -4,14 +4,14 @@ use bizra_omega::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX};
 use bizra_omega::proof::bytes::from_hex;
 use bizra_omega::proof::envelope::log::PAGE_MAX;
 use bizra_omega::proof::envelope::{
-    EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, ParentRef, TTL_S_MAX,
+    EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, ParentEnvelopeRef, TTL_S_MAX,
 };
 use bizra_omega::proof::id::NodeId;
 use bizra_omega::proof::json;
 use bytes::Bytes;
 use pyo3::prelude::*;
 
-use super::answers::{Json, PyOutput};
+use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, into_bytes, parse_page_limit};
@@ -61,7 +61,7 @@ impl PyEnvelopesHandle {
                 gates: None,
                 payload,
             };
-            Ok(PyOutput(PCIEnvelope::from_sealed(
+            Ok(IntoPyObjectCallOutput(PCIEnvelope::from_sealed(
                 &addr.create(until, Box::new(draft), None).await??,
             )))
         })?)
@@ -84,7 +84,9 @@ impl PyEnvelopesHandle {
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
             let reports = addr.verify_many(until, items, fresh).await?;
-            Ok(PyOutput(reports.into_iter().map(EnvelopeVerification::new).collect::<Vec<_>>()))
+            Ok(IntoPyObjectCallOutput(
+                reports.into_iter().map(EnvelopeVerification::new).collect::<Vec<_>>(),
+            ))
         })?)
     }
 
@@ -94,7 +96,9 @@ impl PyEnvelopesHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            Ok(PyOutput(vec![EnvelopeVerification::new(addr.consume(until, bytes).await?)]))
+            Ok(IntoPyObjectCallOutput(vec![EnvelopeVerification::new(
+                addr.consume(until, bytes).await?,
+            )]))
         })?)
     }
 
@@ -105,7 +109,7 @@ impl PyEnvelopesHandle {
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
             let found = addr.find(until, id).await??.and_then(|logged| logged.envelope);
-            Ok(PyOutput(found.as_ref().map(PCIEnvelope::from_sealed)))
+            Ok(IntoPyObjectCallOutput(found.as_ref().map(PCIEnvelope::from_sealed)))
         })?)
     }
 
@@ -124,7 +128,7 @@ impl PyEnvelopesHandle {
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
             let heads = addr.log(until, page).await??;
-            Ok(Json(heads.iter().map(EnvelopeSummary::to_json).collect()))
+            Ok(JsonCallOutput(heads.iter().map(EnvelopeSummary::to_json).collect()))
         })?)
     }
 }
@@ -136,8 +140,8 @@ fn parse_ttl(ttl: Option<i64>) -> Result<u32, Error> {
     })
 }
 
-fn parse_parent((id, content_hash): &(String, String)) -> Result<ParentRef> {
-    Ok(ParentRef {
+fn parse_parent((id, content_hash): &(String, String)) -> Result<ParentEnvelopeRef> {
+    Ok(ParentEnvelopeRef {
         id: parse_envelope_id("provenance", id)?,
         content_hash: from_hex(content_hash)
             .map_err(|error| invalid_argument("provenance", "INVALID_HEX", error.to_string()))?,

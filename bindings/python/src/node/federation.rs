@@ -7,7 +7,7 @@ use bizra_omega::domain::federation::{
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::parse_page_limit;
@@ -31,7 +31,7 @@ impl PyFederationHandle {
                 handles.identity.active(until),
             );
             let (view, decisions, active) = (view?, decisions??, active?); let chain = handles.consensus.status(until).await??;
-            Ok(Json(json!({
+            Ok(JsonCallOutput(json!({
                 "connected": view.is_connected,
                 "mode": view.mode,
                 "node_id": active.node_id.to_hex(),
@@ -56,7 +56,7 @@ impl PyFederationHandle {
         let addr = self.0.handles.gossip.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.gossip, until, async move {
             let view = addr.view(until).await?;
-            Ok(Json(json!(view.peers)))
+            Ok(JsonCallOutput(json!(view.peers)))
         })?)
     }
 
@@ -93,7 +93,7 @@ impl PyFederationHandle {
         let addr = self.0.handles.consensus.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.consensus, until, async move {
             let record = addr.find(until, id).await??;
-            Ok(Json(record.map_or(Value::Null, |record| record.to_json())))
+            Ok(JsonCallOutput(record.map_or(Value::Null, |record| record.to_json())))
         })?)
     }
 
@@ -106,22 +106,24 @@ impl PyFederationHandle {
         let addr = self.0.handles.consensus.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.consensus, until, async move {
             let records = addr.list(until, page).await??;
-            Ok(Json(records.iter().map(RecordedProposal::summary_json).collect()))
+            Ok(JsonCallOutput(records.iter().map(RecordedProposal::summary_json).collect()))
         })?)
     }
 }
 
 /// Returns the outcome of a proposal as JSON, or a `GateRejected` error if it was rejected.
-pub(super) fn proposal_outcome(record: &RecordedProposal) -> Result<Json> {
+pub(super) fn proposal_outcome(record: &RecordedProposal) -> Result<JsonCallOutput> {
     let told = json!({
         "proposal_id": record.id().to_string(),
         "status": record.status(),
-        "mode": record.mode(),
+        "mode": record.federation_mode(),
         "quorum_needed": record.quorum_needed(),
         "votes_received": record.votes_received(),
         "height": record.commit_height(),
     });
-    let ProposalOutcome::Rejected { code, reason } = &record.outcome else { return Ok(Json(told)) };
+    let ProposalOutcome::Rejected { code, reason } = &record.outcome else {
+        return Ok(JsonCallOutput(told));
+    };
     let details = json!({ "proposal": told, "receipt": record.gates });
     let refused = Error::new(ExceptionClass::GateRejected, reason.clone());
     Err(refused.with_code(code.clone()).with_details(details))

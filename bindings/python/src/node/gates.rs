@@ -9,7 +9,7 @@ use bizra_omega::messages::gate_chain::BATCH_MAX;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::{Json, PyOutput};
+use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, extract_scores, into_bytes};
@@ -40,7 +40,7 @@ impl PyGatesHandle {
         check_batch_size("contents", count, BATCH_MAX)?;
         let profile = parse_gate_profile(profile)?;
         let content_type = parse_content_type(content_type)?;
-        let facts = content_facts_from_source_texts(sources)?;
+        let facts = content_metadata_from_sources(sources)?;
         let snr = extract_scores("snr_score", snr_score.as_ref(), count)?;
         let ihsan = extract_scores("ihsan_score", ihsan_score.as_ref(), count)?;
         let mut inputs = Vec::with_capacity(count);
@@ -52,7 +52,9 @@ impl PyGatesHandle {
         let addr = self.0.handles.gate_chain.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.gates, until, async move {
             let receipts = addr.check(until, profile, inputs).await?.receipts;
-            Ok(PyOutput(receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>()))
+            Ok(IntoPyObjectCallOutput(
+                receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>(),
+            ))
         })?)
     }
 
@@ -61,7 +63,7 @@ impl PyGatesHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.gate_chain.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.gates, until, async move {
-            Ok(Json(constitution_json(&addr.constitution(until).await?)))
+            Ok(JsonCallOutput(constitution_json(&addr.constitution(until).await?)))
         })?)
     }
 }
@@ -103,7 +105,7 @@ fn parse_content_type(content_type: &str) -> Result<ContentType> {
     }
 }
 
-fn content_facts_from_source_texts(sources: Vec<String>) -> Result<Option<Box<ContentMetadata>>> {
+fn content_metadata_from_sources(sources: Vec<String>) -> Result<Option<Box<ContentMetadata>>> {
     if sources.len() > SOURCES_MAX {
         let message = format!("at most {SOURCES_MAX} sources are allowed per gate check");
         return Err(invalid_argument("sources", "OUT_OF_RANGE", message));

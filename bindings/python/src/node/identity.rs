@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::{Json, PyOutput};
+use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, into_bytes};
@@ -39,7 +39,7 @@ impl PyIdentityHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let signed = addr.sign(until, SignaturePurpose::Message, messages).await??;
             let signatures = signed.iter().map(|signed| signed.signature.to_hex());
-            Ok(PyOutput(signatures.collect::<Vec<_>>()))
+            Ok(IntoPyObjectCallOutput(signatures.collect::<Vec<_>>()))
         })?)
     }
 
@@ -60,7 +60,7 @@ impl PyIdentityHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let verdicts = addr.verify(until, claims).await?.into_iter();
             let faults = verdicts.map(|verdict| verdict.err().map(|why| why.to_string()));
-            Ok(PyOutput(faults.collect::<Vec<_>>()))
+            Ok(IntoPyObjectCallOutput(faults.collect::<Vec<_>>()))
         })?)
     }
 
@@ -74,7 +74,7 @@ impl PyIdentityHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.identity.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
-            Ok(Json(identity_json(&addr.generate(until, label, activate).await??)))
+            Ok(JsonCallOutput(identity_json(&addr.generate(until, label, activate).await??)))
         })?)
     }
 
@@ -85,7 +85,7 @@ impl PyIdentityHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.identity.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
-            Ok(Json(identity_json(&addr.activate(until, id).await??)))
+            Ok(JsonCallOutput(identity_json(&addr.activate(until, id).await??)))
         })?)
     }
 
@@ -95,7 +95,7 @@ impl PyIdentityHandle {
         let addr = self.0.handles.identity.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let active = addr.active(until).await?;
-            Ok(Json(identity_json(&active)))
+            Ok(JsonCallOutput(identity_json(&active)))
         })?)
     }
 
@@ -105,7 +105,7 @@ impl PyIdentityHandle {
         let addr = self.0.handles.identity.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let all = addr.list(until).await?;
-            Ok(Json(all.iter().map(identity_json).collect()))
+            Ok(JsonCallOutput(all.iter().map(identity_json).collect()))
         })?)
     }
 }

@@ -7,7 +7,7 @@ use bizra_omega::domain::inference::request::RawInferenceRequest;
 use bizra_omega::domain::inference::{AnswerChunk, InferenceRequest, ModelInfo, Tier};
 use bizra_omega::domain::rate::ClientIdentity;
 use bizra_omega::messages::inference_router::{self as router, GenerationProgress};
-use bizra_omega::proof::answer::AttemptSummary;
+use bizra_omega::proof::answer::BackendAttemptSummary;
 use bizra_omega::proof::bytes::to_hex;
 use pyo3::IntoPyObjectExt;
 use pyo3::prelude::*;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::{Call, IntoPythonResult};
 use super::input::extract_i64;
 use super::process;
@@ -51,7 +51,7 @@ struct PyGenerateArgs<'py> {
 }
 
 /// Validated inference request with its id.
-struct PreparedGeneration {
+struct ValidatedGenerateRequest {
     request_id: String,
     request: Box<InferenceRequest>,
 }
@@ -67,10 +67,10 @@ impl PyInferenceHandle {
     /// Generates a complete answer to a prompt.
     fn generate(&self, prompt: PyGenerateArgs<'_>, timeout: Option<f64>) -> PyResult<Call> {
         let until = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
-        let PreparedGeneration { request_id, request } = self.prepare_request(prompt)?;
+        let ValidatedGenerateRequest { request_id, request } = self.prepare_request(prompt)?;
         let (addr, client) = (self.0.handles.inference.clone(), self.1);
         Ok(self.0.spawn_with_permit(&self.0.limiters.prompts, until, async move {
-            Ok(Json(answer_json(
+            Ok(JsonCallOutput(answer_json(
                 &*addr.generate(until, request_id, client, request, None, None).await??,
             )))
         })?)
@@ -79,7 +79,7 @@ impl PyInferenceHandle {
     /// Streams the answer to a prompt in chunks.
     fn stream(&self, prompt: PyGenerateArgs<'_>, timeout: Option<f64>) -> PyResult<PyAnswerStream> {
         let until = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
-        let PreparedGeneration { request_id, request } = self.prepare_request(prompt)?;
+        let ValidatedGenerateRequest { request_id, request } = self.prepare_request(prompt)?;
         let (addr, lane) = (self.0.handles.inference.clone(), Arc::clone(&self.0.limiters.prompts));
         let (sender, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
         let (end, ended) = oneshot::channel();
@@ -95,8 +95,8 @@ impl PyInferenceHandle {
                     .await??,
             ))
         };
-        let work = self.0.spawn_stream(generate, end)?;
-        let tail = StreamReceiver { pieces, ended: Some(ended) };
+        let work = self.0.spawn_stream_producer(generate, end)?;
+        let tail = AnswerStreamReceiver { pieces, ended: Some(ended) };
         Ok(PyAnswerStream { running: self.0.clone(), tail: Arc::new(Mutex::new(tail)), work })
     }
 
@@ -106,7 +106,7 @@ impl PyInferenceHandle {
         let addr = self.0.handles.inference.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.router, until, async move {
             let models = addr.models(until).await?;
-            Ok(Json(models.iter().map(model_json).collect()))
+            Ok(JsonCallOutput(models.iter().map(model_json).collect()))
         })?)
     }
 
@@ -127,7 +127,7 @@ impl PyInferenceHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.router, until, async move {
             let recommended = addr.recommend(until, prompt, max_tokens, latency_sensitive).await?;
             let available: Vec<_> = recommended.available.into_iter().map(Tier::as_str).collect();
-            Ok(Json(json!({
+            Ok(JsonCallOutput(json!({
                 "recommended_tier": recommended.tier.as_str(),
                 "complexity": recommended.complexity,
                 "reasoning": recommended.reasoning,
@@ -138,7 +138,7 @@ impl PyInferenceHandle {
 }
 
 impl PyInferenceHandle {
-    fn prepare_request(&self, prompt: PyGenerateArgs<'_>) -> PyResult<PreparedGeneration> {
+    fn prepare_request(&self, prompt: PyGenerateArgs<'_>) -> PyResult<ValidatedGenerateRequest> {
         let raw = RawInferenceRequest {
             max_tokens: extract_i64("max_tokens", prompt.max_tokens.as_ref())?,
             seed: extract_i64("seed", prompt.seed.as_ref())?,
@@ -158,12 +158,12 @@ impl PyInferenceHandle {
         };
         let request =
             run_catching_panic(|| Ok(Box::new(raw.validate(&self.0.settings.request_limits)?)))?;
-        Ok(PreparedGeneration { request_id: to_hex(&random_bytes::<16>()?), request })
+        Ok(ValidatedGenerateRequest { request_id: to_hex(&random_bytes::<16>()?), request })
     }
 }
 
 /// Returns the client address used for fair queueing: the whole host process counts as one client.
-pub(super) fn host_process_client_addr() -> ClientIdentity {
+pub(super) fn host_process_client_identity() -> ClientIdentity {
     IpAddr::V4(Ipv4Addr::LOCALHOST).into()
 }
 
@@ -179,7 +179,7 @@ fn answer_json(answer: &router::SealedAnswer) -> Value {
            "tier": answer.tier.as_str(),
            "requested_tier": answer.requested_tier.map(Tier::as_str),
            "degraded": answer.is_degraded,
-           "attempts": answer.attempts.iter().map(AttemptSummary::from).collect::<Vec<_>>(),
+           "attempts": answer.attempts.iter().map(BackendAttemptSummary::from).collect::<Vec<_>>(),
     "served_model": generated.served_model,
     "salt": answer.salt,
            "prompt_tokens": generated.prompt_tokens,
@@ -213,7 +213,7 @@ fn model_json(model: &ModelInfo) -> Value {
 }
 
 /// Receiving end of a stream: the unread chunks and the final result.
-struct StreamReceiver {
+struct AnswerStreamReceiver {
     pieces: mpsc::Receiver<GenerationProgress>,
     ended: Option<oneshot::Receiver<Result<Value>>>,
 }
@@ -228,7 +228,7 @@ impl IntoPythonResult for AnswerStreamItem {
     fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         match self {
             Self::Text(text) => text.into_py_any(py),
-            Self::End(answer) => Json(answer).into_python(py),
+            Self::End(answer) => JsonCallOutput(answer).into_python(py),
         }
     }
 }
@@ -237,7 +237,7 @@ impl IntoPythonResult for AnswerStreamItem {
 #[pyclass(frozen, name = "StreamPort", module = "bizra._native")]
 pub(crate) struct PyAnswerStream {
     running: RunningNodeHandle,
-    tail: Arc<Mutex<StreamReceiver>>,
+    tail: Arc<Mutex<AnswerStreamReceiver>>,
     work: AbortHandle,
 }
 
@@ -262,7 +262,7 @@ impl PyAnswerStream {
             let over = || Error::internal("the stream has already ended");
             let ended = tail.ended.take().ok_or_else(over)?.await;
             // Cancelled, or the node stopped.
-            ended.map_err(|_| process::stopped_error())?.map(AnswerStreamItem::End)
+            ended.map_err(|_| process::node_stopped_error())?.map(AnswerStreamItem::End)
         })?)
     }
 

@@ -3,7 +3,7 @@
 use pyo3::prelude::*;
 use serde_json::json;
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::Call;
 use super::running::{RunningNodeHandle, deadline_from_timeout};
 use crate::error::Error;
@@ -23,7 +23,8 @@ impl PyApiKeysHandle {
             deadline_from_timeout(None, self.0.settings.call_timeout)?,
             self.0.handles.ledger.clone(),
         );
-        let made = async move { Ok(Json(json!(ledger.create_key(until, name, terms).await??))) };
+        let made =
+            async move { Ok(JsonCallOutput(json!(ledger.create_key(until, name, terms).await??))) };
         Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, until, made)?)
     }
 
@@ -34,7 +35,7 @@ impl PyApiKeysHandle {
             self.0.handles.ledger.clone(),
         );
         Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, until, async move {
-            Ok(Json(json!(ledger.keys(until).await?)))
+            Ok(JsonCallOutput(json!(ledger.keys(until).await?)))
         })?)
     }
 
@@ -45,7 +46,7 @@ impl PyApiKeysHandle {
             self.0.handles.ledger.clone(),
         );
         Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, until, async move {
-            Ok(Json(json!(ledger.revoke_key(until, name).await??)))
+            Ok(JsonCallOutput(json!(ledger.revoke_key(until, name).await??)))
         })?)
     }
 }

@@ -2,13 +2,13 @@
 
 use bizra_omega::domain::embedding::EmbedderId;
 use bizra_omega::domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
-use bizra_omega::domain::pattern::table::PatternLearnResult;
+use bizra_omega::domain::pattern::table::PatternInsertReport;
 use bizra_omega::domain::pattern::view::{
     NearDuplicate, PatternMemoryStats, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
 use bizra_omega::domain::pattern::{
     BATCH_MAX, PAGE_MAX, Pattern, PatternConsensusAcceptance, PatternDraft, PatternEmbedding,
-    PatternError, PatternId, PatternPagination, PatternSource, PatternTags,
+    PatternError, PatternId, PatternPagination, PatternSubmitterName, PatternTags,
 };
 use bizra_omega::messages::pattern_memory::PatternMemoryError;
 use bizra_omega::proof::bytes::from_hex;
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::Call;
 use super::failure::{invalid_argument, not_found};
 use super::federation::proposal_outcome;
@@ -68,7 +68,9 @@ impl PyPatternMemoryHandle {
                 lessons.into_iter().map(LearnPatternArgs::validate).collect::<Result<Vec<_>>>()?;
             let learned = addr.learn(until, lessons).await??;
             let now = now_ms();
-            Ok(Json(learned.iter().map(|learned| learn_result_json(learned, now)).collect()))
+            Ok(JsonCallOutput(
+                learned.iter().map(|learned| learn_result_json(learned, now)).collect(),
+            ))
         })?)
     }
 
@@ -86,7 +88,7 @@ impl PyPatternMemoryHandle {
                 told["similar"] = near_duplicates_json(&it.similar);
                 told
             });
-            Ok(Json(told.collect()))
+            Ok(JsonCallOutput(told.collect()))
         })?)
     }
 
@@ -99,7 +101,7 @@ impl PyPatternMemoryHandle {
             let found = addr.find(until, id).await??;
             let now = now_ms();
             let told = found.map(|found| pattern_json(&found.pattern, Some(found.content), now));
-            Ok(Json(told.unwrap_or(Value::Null)))
+            Ok(JsonCallOutput(told.unwrap_or(Value::Null)))
         })?)
     }
 
@@ -115,7 +117,7 @@ impl PyPatternMemoryHandle {
             let now = now_ms();
             let told =
                 listed.into_iter().map(|it| pattern_json(&it.pattern, Some(it.content), now));
-            Ok(Json(told.collect()))
+            Ok(JsonCallOutput(told.collect()))
         })?)
     }
 
@@ -125,7 +127,7 @@ impl PyPatternMemoryHandle {
         let addr = self.0.handles.pattern_memory.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.patterns, until, async move {
             let figures = addr.stats(until).await??;
-            Ok(Json(stats_json(&figures)))
+            Ok(JsonCallOutput(stats_json(&figures)))
         })?)
     }
 
@@ -142,7 +144,11 @@ impl PyPatternMemoryHandle {
                 addr.sign(until, SignaturePurpose::Feedback, vec![message.clone()]).await??.pop();
             let signed = signed
                 .ok_or_else(|| Error::internal("the identity actor returned no signature"))?;
-            Ok(Json(json!([signed.public_key.to_hex(), number, signed.signature.to_hex()])))
+            Ok(JsonCallOutput(json!([
+                signed.public_key.to_hex(),
+                number,
+                signed.signature.to_hex()
+            ])))
         })?)
     }
 
@@ -163,7 +169,7 @@ impl PyPatternMemoryHandle {
                 Some(signed) => verify_feedback(id, positive, &signed)?,
             };
             let changed = addr.feedback(until, id, opinion).await??;
-            Ok(Json(pattern_json(&changed.pattern, None, now_ms())))
+            Ok(JsonCallOutput(pattern_json(&changed.pattern, None, now_ms())))
         })?)
     }
 
@@ -174,7 +180,7 @@ impl PyPatternMemoryHandle {
         let addr = self.0.handles.pattern_memory.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.patterns, until, async move {
             let changed = addr.pin(until, id, is_pinned).await??;
-            Ok(Json(pattern_json(&changed.pattern, None, now_ms())))
+            Ok(JsonCallOutput(pattern_json(&changed.pattern, None, now_ms())))
         })?)
     }
 
@@ -200,7 +206,7 @@ impl PyPatternMemoryHandle {
                 // A gate rejection raises an exception, as for proposals.
                 proposal_outcome(record)?;
             }
-            Ok(Json(pattern_json(&elevated.pattern, None, now_ms())))
+            Ok(JsonCallOutput(pattern_json(&elevated.pattern, None, now_ms())))
         })?)
     }
 }
@@ -211,7 +217,7 @@ impl LearnPatternArgs {
         Ok(PatternDraft::new(
             &self.content,
             PatternTags::new(self.tags)?,
-            PatternSource::new(&self.source)?,
+            PatternSubmitterName::new(&self.source)?,
             position,
         )?)
     }
@@ -226,7 +232,7 @@ impl RecallQueryArgs {
         };
         let filter = RecallFilter {
             tags: PatternTags::new(self.tags)?,
-            source: self.source.as_deref().map(PatternSource::new).transpose()?,
+            source: self.source.as_deref().map(PatternSubmitterName::new).transpose()?,
             is_elevated: self.elevated,
         };
         Ok(RecallQuery::new(near, self.limit, self.min_similarity, filter)?)
@@ -261,7 +267,7 @@ fn parse_embedding(
 }
 
 /// Serializes the result of storing one pattern as JSON.
-fn learn_result_json(learned: &Result<PatternLearnResult, PatternError>, now_ms: i64) -> Value {
+fn learn_result_json(learned: &Result<PatternInsertReport, PatternError>, now_ms: i64) -> Value {
     let learned = match learned {
         Ok(learned) => learned,
         Err(error) => return json!({ "outcome": "refused", "error": error.to_string() }),
@@ -284,7 +290,7 @@ fn near_duplicates_json(patterns: &[NearDuplicate]) -> Value {
 
 /// Serializes a pattern in the format of the HTTP API.
 fn pattern_json(pattern: &Pattern, content: Option<String>, now_ms: i64) -> Value {
-    let (signed_positive, signers) = pattern.signed_positive_feedback_counts();
+    let (signed_positive, signers) = pattern.signed_upvote_and_signer_counts();
     let age_ms = now_ms.saturating_sub(pattern.learned_at_ms).max(0);
     json!({
         "id": pattern.id.to_string(),

@@ -9,7 +9,7 @@ use bizra_omega::messages::preferences::PreferencesError;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::Json;
+use super::answers::JsonCallOutput;
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::parse_page_limit;
@@ -41,7 +41,7 @@ impl PyPreferencesHandle {
             let mut told = preference_entry_json(&observed.entry);
             told["subject"] = json!(subject.as_str());
             told["effect"] = json!(observed.effect.as_str());
-            Ok(Json(told))
+            Ok(JsonCallOutput(told))
         })?)
     }
 
@@ -58,7 +58,7 @@ impl PyPreferencesHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.preferences, until, async move {
             let subject = parse_subject("subject", &subject)?;
             let selection = parse_forget_scope(kind.as_deref(), key.as_deref())?;
-            Ok(Json(json!(addr.forget(until, subject, selection).await??)))
+            Ok(JsonCallOutput(json!(addr.forget(until, subject, selection).await??)))
         })?)
     }
 
@@ -69,7 +69,7 @@ impl PyPreferencesHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.preferences, until, async move {
             let subject = parse_subject("subject", &subject)?;
             let profile = addr.find(until, subject).await??;
-            Ok(Json(profile.entries().iter().map(preference_entry_json).collect()))
+            Ok(JsonCallOutput(profile.entries().iter().map(preference_entry_json).collect()))
         })?)
     }
 
@@ -85,7 +85,7 @@ impl PyPreferencesHandle {
             let subject = |(subject, profile): &(PreferenceSubjectId, _)| {
                 user_preferences_json(subject, profile)
             };
-            Ok(Json(found.iter().map(subject).collect()))
+            Ok(JsonCallOutput(found.iter().map(subject).collect()))
         })?)
     }
 
@@ -101,7 +101,7 @@ impl PyPreferencesHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.preferences, until, async move {
             let subject = parse_subject("subject", &subject)?;
             let rendered = addr.render(until, subject).await??;
-            Ok(Json(json!(append_preferences(system, rendered.text.as_deref()))))
+            Ok(JsonCallOutput(json!(append_preferences(system, rendered.text.as_deref()))))
         })?)
     }
 }

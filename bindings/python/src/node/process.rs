@@ -50,13 +50,13 @@ impl CreatorProcessId {
             "this node was started by process {made_in} and cannot be used in process {here}, which \
              was forked from it; {REMEDY}"
         );
-        Err(fork_error(message, made_in, here))
+        Err(used_after_fork_error(message, made_in, here))
     }
 }
 
 const REMEDY: &str = "use the \"spawn\" start method, or fork before starting the first node";
 
-fn fork_error(message: String, started_by: u32, here: u32) -> Error {
+fn used_after_fork_error(message: String, started_by: u32, here: u32) -> Error {
     let details = serde_json::json!({ "started_by": started_by, "process": here });
     Error::unavailable(message).with_code("FORKED").with_details(details)
 }
@@ -80,7 +80,7 @@ pub(super) fn begin_node_start() -> Result<NodeStartupGuard> {
     STARTING.fetch_add(1, Ordering::SeqCst);
     let start = NodeStartupGuard(());
     if exit::is_interpreter_exiting() {
-        return Err(stopped_error());
+        return Err(node_stopped_error());
     }
     let here = std::process::id();
     match STARTED_IN.compare_exchange(0, here, Ordering::AcqRel, Ordering::Acquire) {
@@ -89,14 +89,14 @@ pub(super) fn begin_node_start() -> Result<NodeStartupGuard> {
                 "cannot start a node in process {here}, which was forked from process {first} \
                  after it had started one; {REMEDY}"
             );
-            Err(fork_error(message, first, here))
+            Err(used_after_fork_error(message, first, here))
         }
         Ok(_) | Err(_) => Ok(start),
     }
 }
 
 /// Returns the `NODE_STOPPED` error for calls to a stopped node.
-pub(super) fn stopped_error() -> Error {
+pub(super) fn node_stopped_error() -> Error {
     Error::unavailable("the node was stopped").with_code("NODE_STOPPED")
 }
 

@@ -11,7 +11,7 @@ use bizra_omega::config::Config;
 use bizra_omega::domain::inference::request;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::handles::ActorHandles;
-use bizra_omega::node::{self, EmbeddedNode, Node, StartError};
+use bizra_omega::node::{self, InProcessNode, Node, StartError};
 use serde_json::json;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -37,14 +37,14 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 enum NodeInstance {
     WithHttp(Node),
-    InProcess(EmbeddedNode),
+    InProcess(InProcessNode),
 }
 
 impl NodeInstance {
     async fn start(config: Config, is_open: bool) -> Result<Self, StartError> {
         Ok(match is_open {
             true => Self::WithHttp(node::start(config).await?),
-            false => Self::InProcess(node::start_embedded(config).await?),
+            false => Self::InProcess(node::start_in_process(config).await?),
         })
     }
 
@@ -79,7 +79,7 @@ impl NodeInstance {
 
 /// Resources that are released when a node stops.
 #[derive(Debug)]
-struct RuntimeResources {
+struct ResourcesToReleaseOnStop {
     runtime: Runtime,
     alive: Arc<NodeInstance>,
     folder: NodeDataDir,
@@ -100,7 +100,7 @@ enum ShutdownPhase {
 /// State of an embedded node, shared by all of its Python handles.
 pub(super) struct SharedNodeState {
     process: CreatorProcessId,
-    parts: Mutex<Option<RuntimeResources>>,
+    parts: Mutex<Option<ResourcesToReleaseOnStop>>,
     phase: Mutex<ShutdownPhase>,
     is_changed: Condvar,
     /// Reason why the node terminated on its own, if it did.
@@ -112,12 +112,12 @@ pub(super) struct SharedNodeState {
     is_stopping: watch::Sender<bool>,
     pub(super) handles: ActorHandles,
     pub(super) limiters: ActorCallSemaphores,
-    pub(super) settings: NodeSettings,
+    pub(super) settings: RunningNodeSettings,
 }
 
 /// Settings that are fixed while a node runs.
 #[derive(Debug)]
-pub(super) struct NodeSettings {
+pub(super) struct RunningNodeSettings {
     pub(super) data_dir: PathBuf,
     pub(super) is_temporary: bool,
     pub(super) address: Option<SocketAddr>,
@@ -129,7 +129,7 @@ pub(super) struct NodeSettings {
     pub(super) may_inject_faults: bool,
 }
 
-impl NodeSettings {
+impl RunningNodeSettings {
     fn new(config: &Config, folder: &NodeDataDir, address: Option<SocketAddr>) -> Self {
         Self {
             data_dir: config.node.data_dir.clone(),
@@ -211,7 +211,7 @@ impl RunningNodeHandle {
         let inner = Arc::new(SharedNodeState {
             process: CreatorProcessId::of_current_process(),
             limiters: ActorCallSemaphores::new(&handles, &config),
-            settings: NodeSettings::new(&config, &folder, alive.address()),
+            settings: RunningNodeSettings::new(&config, &folder, alive.address()),
             handles,
             phase: Mutex::new(ShutdownPhase::Running),
             is_changed: Condvar::new(),
@@ -220,7 +220,12 @@ impl RunningNodeHandle {
             loops,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             is_stopping: watch::channel(false).0,
-            parts: Mutex::new(Some(RuntimeResources { runtime, alive, folder, loops_thread })),
+            parts: Mutex::new(Some(ResourcesToReleaseOnStop {
+                runtime,
+                alive,
+                folder,
+                loops_thread,
+            })),
         });
         process::register_node(&inner);
         Ok(Self(Arc::new(StopNodeOnDrop(inner))))
@@ -248,7 +253,7 @@ impl SharedNodeState {
     pub(super) fn check_running(&self) -> Result<()> {
         self.process.check_not_forked()?;
         if !matches!(*self.phase(), ShutdownPhase::Running) {
-            return Err(process::stopped_error());
+            return Err(process::node_stopped_error());
         }
         if let Some(reason) = self.ended.get() {
             let message = format!("the node has ended: {reason}");
@@ -299,7 +304,7 @@ impl SharedNodeState {
             // `ACTOR_DOWN` during shutdown is caused by the shutdown, so report it as `NODE_STOPPED`.
             let is_stopped = *is_stopping.borrow()
                 && outcome.as_ref().is_err_and(|error| error.has_code("ACTOR_DOWN"));
-            filler.complete(if is_stopped { Err(process::stopped_error()) } else { outcome });
+            filler.complete(if is_stopped { Err(process::node_stopped_error()) } else { outcome });
         });
         call.attach_task(task.abort_handle());
         Ok(call)
@@ -314,7 +319,7 @@ impl SharedNodeState {
     }
 
     /// Spawns the task behind a stream, which ends when the node begins to stop. The outcome is sent to `end`.
-    pub(super) fn spawn_stream<T: Send + 'static>(
+    pub(super) fn spawn_stream_producer<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
         end: oneshot::Sender<Result<T>>,
@@ -324,7 +329,7 @@ impl SharedNodeState {
         let task = self.handle.spawn(async move {
             let outcome = tokio::select! {
                 biased;
-                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => Err(process::stopped_error()),
+                _ = is_stopping.wait_for(|is_stopping| *is_stopping) => Err(process::node_stopped_error()),
                 outcome = work => outcome,
             };
             // The receiver is gone if the stream was dropped.
@@ -346,7 +351,7 @@ impl SharedNodeState {
     }
 
     /// Begins to stop the node and returns a call that completes when it has stopped.
-    pub(super) fn begin_stop(self: &Arc<Self>) -> Result<Call> {
+    pub(super) fn stop_with_completion_call(self: &Arc<Self>) -> Result<Call> {
         self.process.check_not_forked()?;
         self.stop();
         let (call, filler) = Call::new(&self.loops);
@@ -378,8 +383,8 @@ impl SharedNodeState {
 struct NodeShutdownGuard(Arc<SharedNodeState>);
 
 impl NodeShutdownGuard {
-    fn stop(self, parts: RuntimeResources) {
-        let RuntimeResources { runtime, alive, folder, loops_thread } = parts;
+    fn stop(self, parts: ResourcesToReleaseOnStop) {
+        let ResourcesToReleaseOnStop { runtime, alive, folder, loops_thread } = parts;
         runtime.block_on(alive.shutdown());
         drop(alive);
         // This fails every call that is still in flight.

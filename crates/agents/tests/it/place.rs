@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bizra_agents::agent::{Agent, AgentEvent, AgentNextAction, InboxMessage};
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::place::{
-    AgentLimits, AgentLocation, AgentRecord, AgentRegistry, GRACE_MS, NextAgentStep,
+    AgentHostingLimits, AgentLocation, AgentRecord, AgentRegistry, GRACE_MS, NextAgentStep,
 };
 use bizra_agents::turn::{AgentInvocationEffects, AgentInvocationError};
 use serde_json::json;
@@ -17,7 +17,12 @@ pub(crate) const TICKET_MS: u64 = 5000;
 pub(crate) fn place(visitors_max: usize) -> AgentRegistry {
     let visitors =
         AgentCapabilityGrant { tokens: 10, clock: true, ..AgentCapabilityGrant::default() };
-    AgentRegistry::new(AgentLimits { agents_max: 3, visitors_max, visitors, ticket_ms: TICKET_MS })
+    AgentRegistry::new(AgentHostingLimits {
+        agents_max: 3,
+        visitors_max,
+        visitors,
+        ticket_ms: TICKET_MS,
+    })
 }
 
 /// A place with `a0` and `a1`, which accept messages, and `a2`, which does not.
@@ -54,7 +59,9 @@ fn turn(
     effects.usage.fuel += 1;
     effects.storage.insert("key".into(), "value".into());
     effects.outbox = receivers.iter().map(|to| (to.to_string(), "hello".into())).collect();
-    place.apply_persisted_entries(place.finish_turn(&seen, event, (effects, next), 0).rows);
+    place.apply_persisted_entries(
+        place.record_invocation_result(&seen, event, (effects, next), 0).rows,
+    );
     first(place).agent.clone()
 }
 
@@ -84,14 +91,22 @@ fn an_inbox_is_bounded_and_a_kill_answers_all_who_wait() {
     let mut place = home();
     let letter = AgentEvent::Message(InboxMessage { sender: String::new(), text: String::new() });
     for number in 0..64 {
-        place.apply_persisted_entries(place.post_event("a0", number, letter.clone()).unwrap().rows);
+        place.apply_persisted_entries(
+            place.enqueue_event_expecting_reply("a0", number, letter.clone()).unwrap().rows,
+        );
     }
-    assert!(place.post_event("a0", 64, letter.clone()).unwrap_err().to_string().contains("full"));
+    assert!(
+        place
+            .enqueue_event_expecting_reply("a0", 64, letter.clone())
+            .unwrap_err()
+            .to_string()
+            .contains("full")
+    );
     let (seen, killed) = (first(&place), place.kill("a0", 0).unwrap());
     assert_eq!(killed.replies.len(), 64);
     place.apply_persisted_entries(killed.rows);
     let late = (AgentInvocationEffects::unchanged(&seen.agent), Ok(AgentNextAction::Wait));
-    assert!(place.finish_turn(&seen, &letter, late, 0).rows.is_empty());
+    assert!(place.record_invocation_result(&seen, &letter, late, 0).rows.is_empty());
 }
 
 #[test]
@@ -160,7 +175,7 @@ fn an_agent_in_doubt_never_resumes_by_itself_and_gets_no_refund() {
     let mut place = home();
     let gone = turn(&mut place, &[], Ok(AgentNextAction::Go("there".into())));
     let seen = first(&place);
-    place.apply_persisted_entries(place.commit_migration(&seen, "peer").unwrap().rows);
+    place.apply_persisted_entries(place.enter_migration_commit_phase(&seen, "peer").unwrap().rows);
     place.apply_persisted_entries(place.abort_migration(&seen, "late", 2 * TICKET_MS).rows);
     assert!(matches!(first(&place).location, AgentLocation::InDoubt(..)));
     let back = Agent { hop: 2, usage: Default::default(), ..gone.clone() };
@@ -258,7 +273,7 @@ fn a_kill_frees_the_room_of_a_visitor_whose_home_is_silent() {
         );
         if is_in_doubt {
             place.apply_persisted_entries(
-                place.commit_migration(place.find(id).unwrap(), "peer").unwrap().rows,
+                place.enter_migration_commit_phase(place.find(id).unwrap(), "peer").unwrap().rows,
             );
         }
         let has_room = |place: &AgentRegistry| {

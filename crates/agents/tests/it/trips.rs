@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bizra_agents::agent::{AgentEvent, AgentNextAction};
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::place::{
-    AgentJournalChanges, AgentLocation, AgentRecord, AgentRegistry, NextAgentStep,
+    AgentLocation, AgentRecord, AgentRegistry, AgentWritesAndReplies, NextAgentStep,
 };
 use bizra_agents::turn::AgentInvocationEffects;
 use rand::rngs::StdRng;
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// Persists the changes and returns whether the node survives to act on them.
-    fn write(&mut self, at: usize, point: &str, changes: AgentJournalChanges) -> bool {
+    fn write(&mut self, at: usize, point: &str, changes: AgentWritesAndReplies) -> bool {
         let (before, after) = (self.is_faulty(0.05), self.is_faulty(0.05));
         for (key, row) in changes.rows.iter().filter(|_| !before) {
             self.disks[at].insert(key.clone(), serde_json::to_vec(row).unwrap());
@@ -90,7 +90,10 @@ impl World {
                 effects.storage.insert("turns".into(), (turns + 1).to_string());
                 let next =
                     AgentNextAction::Go(((at + self.random.random_range(1..3)) % 3).to_string());
-                ("turn", place.finish_turn(&record, event, (effects, Ok(next)), now_ms))
+                (
+                    "turn",
+                    place.record_invocation_result(&record, event, (effects, Ok(next)), now_ms),
+                )
             }
             Some(NextAgentStep::Seal(_)) => {
                 ("seal", place.record_outcome_envelope(&record, json!({}), now_ms))
@@ -132,7 +135,8 @@ impl World {
                 ("refusal", place.abort_migration(&record, "refused", now_ms), None)
             }
             Message::Ready => {
-                let Ok(changes) = place.commit_migration(&record, &from.to_string()) else {
+                let Ok(changes) = place.enter_migration_commit_phase(&record, &from.to_string())
+                else {
                     return;
                 };
                 ("commit", changes, Some(Message::Commit))
@@ -152,7 +156,7 @@ impl World {
             }
             Message::Decided(is_taken) => (
                 "settle",
-                place.finish_migration(&record, is_taken.then(String::new), now_ms),
+                place.apply_migration_decision(&record, is_taken.then(String::new), now_ms),
                 None,
             ),
         };

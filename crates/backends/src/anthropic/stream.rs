@@ -154,7 +154,7 @@ impl AnthropicStream {
                 self.stop = delta.clone();
                 None
             }
-            "message_stop" => Some(GenerationEvent::End(self.build_answer_end()?)),
+            "message_stop" => Some(GenerationEvent::End(self.build_end_event()?)),
             _ if event["error"]["type"] == "overloaded_error" => {
                 return Err(ServerError::TurnedAway { status: 503, retry_after: None });
             }
@@ -165,7 +165,7 @@ impl AnthropicStream {
         })
     }
 
-    fn build_answer_end(&mut self) -> Result<GenerationEndEvent, ServerError> {
+    fn build_end_event(&mut self) -> Result<GenerationEndEvent, ServerError> {
         let finish_reason = match self.stop["stop_reason"].as_str() {
             Some("max_tokens" | "model_context_window_exceeded") => FinishReason::Length,
             Some("refusal") => {

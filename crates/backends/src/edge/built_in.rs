@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
-use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
-use bizra_engine::program::{EngineReadyMessage, EngineRequest, KEY_ENV_VAR, serve_command};
+use bizra_engine::program::{EngineReadyMessage, EngineRequest, KEY_ENV_VAR, build_serve_command};
 use bizra_proof::bytes::to_hex;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
@@ -95,8 +95,8 @@ impl BuiltInEngine {
             ModelSource::Path(path) => Some(path.as_path()),
             ModelSource::Embedded { .. } => None,
         };
-        let mut command =
-            serve_command(path, is_encoder, memory_bytes, threads).map_err(BuiltInError::Start)?;
+        let mut command = build_serve_command(path, is_encoder, memory_bytes, threads)
+            .map_err(BuiltInError::Start)?;
 
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).map_err(|error| BuiltInError::Start(error.to_string()))?;
@@ -108,7 +108,8 @@ impl BuiltInEngine {
         let process =
             ChildProcess::spawn(command, Stdio::from(OwnedFd::from(theirs))).map_err(fail)?;
         let mut line = BufReader::new(line);
-        let Ok(started) = read_line::<Result<EngineReadyMessage, String>>(&mut line).await else {
+        let Ok(started) = read_json_line::<Result<EngineReadyMessage, String>>(&mut line).await
+        else {
             let (model, end) = (source.display_name(), process.wait_for_exit().await);
             return Err(BuiltInError::Exited { model, end });
         };
@@ -150,7 +151,7 @@ impl BuiltInEngine {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerEvidence, ServerError> {
+    ) -> Result<ModelCheckEvidence, ServerError> {
         let mut asked = self.send_request(request, Some(answer), now).await?;
         let evidence = asked.receive().await;
         asked.connection = None;
@@ -264,7 +265,7 @@ impl BuiltInStream {
         let probe = || async { address.send(&mut address.connect().await?, "").await };
         let part = tokio::select! {
             biased;
-            part = timeout(TOKEN_TIMEOUT, read_line(connection)) => part.map_err(|_| TOKEN_TIMEOUT),
+            part = timeout(TOKEN_TIMEOUT, read_json_line(connection)) => part.map_err(|_| TOKEN_TIMEOUT),
             () = wait_until_unresponsive(probe) => Err(LIVENESS_TIMEOUT),
         };
         let part = match part {
@@ -290,7 +291,7 @@ impl Drop for BuiltInStream {
 }
 
 /// Reads and deserializes one JSON line from the engine.
-async fn read_line<T: DeserializeOwned>(
+async fn read_json_line<T: DeserializeOwned>(
     from: &mut BufReader<impl AsyncRead + Unpin>,
 ) -> io::Result<T> {
     let mut line = Vec::new();

@@ -11,7 +11,7 @@ use bizra_domain::model_store::{GgufShardName, hub};
 use bizra_engine::demo::DEMO;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
-use bizra_engine::peek::{ModelHeaderInfo, inspect_bytes, model_stem};
+use bizra_engine::peek::{ModelHeaderInfo, inspect_in_memory_gguf, model_name_from_path};
 use bizra_engine::program::inspect_model_headers;
 
 use crate::edge::llama_server::LlamaServerSettings;
@@ -45,7 +45,7 @@ impl ScannedModel {
     /// Whether the model is loadable and supports requests of kind `kind`.
     #[must_use]
     pub fn supports(&self, kind: InferenceRequestKind) -> bool {
-        self.header.as_ref().is_ok_and(|peek| peek.supported_request_forms().contains(&kind))
+        self.header.as_ref().is_ok_and(|peek| peek.supported_request_kinds().contains(&kind))
     }
 }
 
@@ -89,12 +89,12 @@ impl ModelScanner {
 
     /// Adds the embedding model in the directory `dir`.
     #[must_use]
-    pub fn with_encoder(self, dir: Option<PathBuf>) -> Self {
+    pub fn with_embedding_model_dir(self, dir: Option<PathBuf>) -> Self {
         Self { encoder: dir, ..self }
     }
 
     /// Evicts failed header reads from the cache, since the failure may have been transient.
-    pub fn clear_errors(&self) {
+    pub fn evict_failed_header_reads(&self) {
         self.header_cache
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -126,7 +126,7 @@ impl ModelScanner {
             .and_then(|data_dir| installed_models(data_dir).ok())
             .unwrap_or_default();
         let stored = store.iter().map(|model| {
-            let file = model.file_name.as_ref().map(|name| model_stem(Path::new(name)));
+            let file = model.file_name.as_ref().map(|name| model_name_from_path(Path::new(name)));
             let names = [model.name.clone()].into_iter().chain(file).chain(model.aliases.clone());
             (ModelSource::Path(model.path.clone()), names.collect())
         });
@@ -138,7 +138,7 @@ impl ModelScanner {
             .chain(stored)
             .chain(files.into_iter().map(unnamed))
             .collect();
-        self.read_headers(sources.iter().map(|(source, _)| source), server.is_some());
+        self.refresh_header_cache(sources.iter().map(|(source, _)| source), server.is_some());
         let damage = |source: &ModelSource| {
             store
                 .iter()
@@ -180,7 +180,7 @@ impl ModelScanner {
         let mut taken = BTreeSet::new();
         for seen in &mut all {
             // Names from the model store come first.
-            let own = model_names(seen);
+            let own = candidate_model_names(seen);
             seen.aliases.extend(own);
             let first = seen.aliases.first().cloned().unwrap_or_default();
             let numbered = (2_usize..).map(|number| format!("{first}-{number}"));
@@ -209,7 +209,7 @@ impl ModelScanner {
             ModelSource::Embedded { name, bytes, .. } => {
                 let mut known = self.embedded.lock().unwrap_or_else(PoisonError::into_inner);
                 let peek = known.entry(name).or_insert_with(|| {
-                    inspect_bytes(bytes, name)
+                    inspect_in_memory_gguf(bytes, name)
                         .map_err(|problem| model_error_message(&source, &problem))
                 });
                 (None, peek.clone())
@@ -259,7 +259,7 @@ impl ModelScanner {
     }
 
     /// Reads and caches the headers of files that are new or have changed.
-    fn read_headers<'s>(
+    fn refresh_header_cache<'s>(
         &self,
         sources: impl Iterator<Item = &'s ModelSource>,
         has_llama_server: bool,
@@ -320,11 +320,11 @@ pub(crate) fn is_projector(path: &Path) -> bool {
 }
 
 /// Returns the names of a model in order of preference: the name in its header, then its file stem.
-fn model_names(model: &ScannedModel) -> Vec<String> {
+fn candidate_model_names(model: &ScannedModel) -> Vec<String> {
     let own = model.header.as_ref().map(|peek| peek.name.clone()).ok();
     match &model.source {
         ModelSource::Embedded { name, .. } => vec![(*name).to_owned()],
-        ModelSource::Path(path) => own.into_iter().chain([model_stem(path)]).collect(),
+        ModelSource::Path(path) => own.into_iter().chain([model_name_from_path(path)]).collect(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks answers against a model file, with the engine that suits each answer.
 
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::check::{AnswerEvidence, CheckVerdict, ClaimedAnswer};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence, ModelCheckVerdict};
 use bizra_domain::inference::{InferenceRequest, estimate};
 use bizra_engine::model::ModelSource;
 use bizra_engine::peek::ModelHeaderInfo;
@@ -48,8 +48,8 @@ impl AnswerChecker {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerEvidence, String> {
-        if let Some(reason) = answer.unsupported_reason(request) {
+    ) -> Result<ModelCheckEvidence, String> {
+        if let Some(reason) = answer.uncheckable_reason(request) {
             return Err(reason.to_owned());
         }
         let may_call_tools = request.tools.as_ref().is_some_and(|it| !it.must_call);
@@ -66,8 +66,9 @@ impl AnswerChecker {
             None => self.check_with_built_in(request, answer, now).await,
         };
         // llama.cpp has a longer context window, and renders a few prompts differently.
-        let is_settled =
-            |it: &AnswerEvidence| it.has_same_prompt || it.verdict() == CheckVerdict::Accepted;
+        let is_settled = |it: &ModelCheckEvidence| {
+            it.has_same_prompt || it.verdict() == ModelCheckVerdict::Accepted
+        };
         match self.llama_settings.clone() {
             Some(settings) if !built_in.as_ref().is_ok_and(is_settled) => {
                 let llama = self.check_with_llama(settings, request, answer, now).await;
@@ -82,7 +83,7 @@ impl AnswerChecker {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerEvidence, String> {
+    ) -> Result<ModelCheckEvidence, String> {
         let engine = match &mut self.built_in {
             Some(engine) => engine,
             none => none.insert(
@@ -103,17 +104,18 @@ impl AnswerChecker {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerEvidence, String> {
+    ) -> Result<ModelCheckEvidence, String> {
         let ModelSource::Path(path) = &self.source else {
             return Err("llama.cpp needs a model file".to_owned());
         };
         // The writer's count could be a lie that exhausts memory, so it only raises the estimate so far.
         let prompt_tokens = answer.prompt_tokens.unwrap_or(usize::MAX).clamp(
-            estimate::prompt_tokens(request),
-            estimate::prompt_tokens_max(request).max(estimate::prompt_tokens(request)),
+            estimate::estimate_prompt_tokens(request),
+            estimate::prompt_tokens_upper_bound(request)
+                .max(estimate::estimate_prompt_tokens(request)),
         );
         let tokens = prompt_tokens
-            + estimate::answer_tokens_max(&answer.text, &answer.calls)
+            + estimate::answer_tokens_upper_bound(&answer.text, &answer.calls)
             + answer.reasoning.len();
         let context_tokens =
             tokens.next_multiple_of(CONTEXT_TOKENS_MIN).min(self.header.context_length);

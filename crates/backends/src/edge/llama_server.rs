@@ -17,15 +17,17 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
-use bizra_config::{EdgeConfig, Engine, KvCacheType, SpeculativeDecoding};
+use bizra_config::{EdgeConfig, EngineSelection, KvCacheType, SpeculativeDecoding};
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role, join_message_texts};
 use bizra_domain::inference::kv_cache::{KvAllocationRequest, KvScheduler};
-use bizra_domain::inference::schema::simplify_json_schema;
+use bizra_domain::inference::schema::rewrite_schema_for_llama_cpp;
 use bizra_domain::inference::task::EmbedOrRerankInput;
-use bizra_domain::inference::tools::{AnswerFormat, rebase_schema_refs};
-use bizra_domain::inference::{FinishReason, InferenceRequest, Sampling, estimate, seed_as_u32};
+use bizra_domain::inference::tools::{StructuredOutputFormat, rebase_schema_refs};
+use bizra_domain::inference::{
+    FinishReason, InferenceRequest, SamplingParams, estimate, seed_as_u32,
+};
 use bizra_engine::program::read_control_tokens_in_child;
 use bizra_os::program::{find_executable, with_parent_death_signal};
 use bizra_proof::bytes::to_hex;
@@ -37,12 +39,12 @@ pub use sequence::LlamaServerStream;
 use serde_json::{Map, Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::edge::llama_server::sequence::{InFlightLlamaRequest, Scheduler};
+use crate::edge::llama_server::sequence::{InFlightLlamaRequest, SharedKvScheduler};
 use crate::edge::process::{self, ChildProcess, EngineProcess, LIVENESS_TIMEOUT};
 use crate::model_server::ServerStream;
 use crate::models::engine::installed_executable;
 use crate::openai::chat::{
-    ResponsePostprocessOptions, TEMPLATE_ARGUMENTS, prefill_reasoning, request_body,
+    ResponsePostprocessOptions, TEMPLATE_ARGUMENTS, add_reasoning_prefill, request_body,
 };
 use crate::openai::{OpenAiServer, OpenAiStream};
 use crate::upstream::{ConnectOptions, ServerTimeouts};
@@ -116,15 +118,15 @@ impl LlamaServerSettings {
             .llama_server
             .clone()
             .or_else(|| installed_executable(data_dir))
-            .or_else(find_in_path);
+            .or_else(find_llama_server_on_path);
         let program = match config.engine {
-            Engine::BuiltIn => None,
-            Engine::Auto => found,
+            EngineSelection::BuiltIn => None,
+            EngineSelection::Auto => found,
             // If the executable is missing, loading each model reports it.
-            Engine::LlamaServer => Some(found.unwrap_or_else(|| PROGRAM.into())),
+            EngineSelection::LlamaServer => Some(found.unwrap_or_else(|| PROGRAM.into())),
         }?;
         let parallel = if config.parallel == 0 { PARALLEL_DEFAULT } else { config.parallel };
-        let is_optional = config.engine == Engine::Auto;
+        let is_optional = config.engine == EngineSelection::Auto;
         let EdgeConfig { threads, speculation, .. } = *config;
         Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
     }
@@ -186,7 +188,7 @@ pub enum LlamaServerError {
 
 /// Looks up `llama-server` in `PATH`.
 #[must_use]
-pub fn find_in_path() -> Option<PathBuf> {
+pub fn find_llama_server_on_path() -> Option<PathBuf> {
     find_executable(Path::new(PROGRAM))
 }
 
@@ -239,7 +241,7 @@ pub(crate) fn command_output(program: &Path, argument: &str) -> Result<String, S
 pub struct LlamaServer {
     server: OpenAiServer,
     process: ChildProcess,
-    scheduler: Scheduler,
+    scheduler: SharedKvScheduler,
     build: String,
     has_template: bool,
     control: ControlTokenEscaper,
@@ -337,7 +339,7 @@ impl LlamaServer {
         };
         let server = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?
             .assume_llama_cpp()
-            .with_pinned_samplers();
+            .with_fixed_sampler_chain();
         let path = model.to_owned();
         let control = tokio::task::spawn_blocking(move || read_control_tokens_in_child(&path));
         let ready = async {
@@ -347,7 +349,7 @@ impl LlamaServer {
         };
         tokio::select! {
             ended = process.wait_for_exit() => {
-                return Err(match process.has_started() {
+                return Err(match process.exec_succeeded() {
                     true => LlamaServerError::Exited(ended),
                     false => fail(&ended),
                 });
@@ -371,7 +373,7 @@ impl LlamaServer {
         Ok(Self {
             server,
             process,
-            scheduler: Scheduler::new(KvScheduler::new(context, slots)),
+            scheduler: SharedKvScheduler::new(KvScheduler::new(context, slots)),
             build: format!("llama.cpp {build}"),
             has_template: settings.has_template,
             batch: tokio::sync::Mutex::default(),
@@ -410,7 +412,9 @@ impl LlamaServer {
         }
         if let Some(task) = EmbedOrRerankInput::from_request(request) {
             let computed = async {
-                Ok(OpenAiStream::Complete(vec![GenerationEvent::End(self.run_task(task).await?)]))
+                Ok(OpenAiStream::Complete(vec![GenerationEvent::End(
+                    self.embed_or_rerank(task).await?,
+                )]))
             };
             return sequence.send_and_buffer_stream(computed, 1).await;
         }
@@ -434,8 +438,11 @@ impl LlamaServer {
         if token_ids.len() >= context {
             return Err(ServerError::TooLong { tokens: token_ids.len(), context });
         }
-        let text_tokens =
-            if token_ids.is_empty() { estimate::prompt_tokens(request) } else { token_ids.len() };
+        let text_tokens = if token_ids.is_empty() {
+            estimate::estimate_prompt_tokens(request)
+        } else {
+            token_ids.len()
+        };
         let images: usize = request.messages().map(|it| it.images.len()).sum();
         let assignment = sequence.wait_for_slot(KvAllocationRequest {
             arrival: now.as_nanosecond(),
@@ -444,7 +451,7 @@ impl LlamaServer {
             prompt_tokens: text_tokens + images * IMAGE_TOKENS,
             max_tokens: request.max_tokens - prefix_tokens,
             is_preemptible: !request.is_streamed
-                || request.is_plain_text()
+                || request.expects_plain_text_output()
                 || expected.is_tool_call,
         });
         let assignment = assignment.await?;
@@ -505,10 +512,10 @@ impl LlamaServer {
     ) -> Result<(InferenceRequestKind, Map<String, Value>, ResponsePostprocessOptions), ServerError>
     {
         let seed = request.sampling.seed.map(|seed| seed_as_u32(seed).into());
-        let sampling = Sampling { seed, ..request.sampling.clone().with_engine_defaults() };
+        let sampling = SamplingParams { seed, ..request.sampling.clone().with_engine_defaults() };
         let mut request = InferenceRequest { sampling, ..request.clone() };
         // With `tool_choice`, the model could generate text until the context is full before it calls the tool.
-        let forced = request.required_tool_call_as_json_schema();
+        let forced = request.forced_call_as_structured_output();
         let is_call = forced.is_some();
         request = forced.unwrap_or(request);
         if request.form == InferenceRequestKind::Chat && !self.has_template {
@@ -522,16 +529,16 @@ impl LlamaServer {
             prefix.text = broken;
         }
         let mut request = request.with_prefix_as_prefill(prefix_tokens);
-        if let Some(AnswerFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
+        if let Some(StructuredOutputFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
             if schema.to_string().contains(r##""$ref":"#""##) {
                 rebase_schema_refs(schema, "#/$defs/all");
                 let all = json!({ "all": schema.take() });
                 *schema = json!({ "anyOf": [{ "$ref": "#/$defs/all" }], "$defs": all });
             }
-            simplify_json_schema(schema);
+            rewrite_schema_for_llama_cpp(schema);
         }
         for tool in request.tools.iter_mut().flat_map(|tools| &mut tools.tools) {
-            simplify_json_schema(&mut tool.parameters);
+            rewrite_schema_for_llama_cpp(&mut tool.parameters);
         }
         let mut body = request_body("", &request, true);
         // Request an event per prefill batch, so that silence means a stall.
@@ -551,7 +558,7 @@ impl LlamaServer {
         let date = strtime::format("%d %b %Y", &now.to_zoned(TimeZone::UTC)).unwrap_or_default();
         body.entry(TEMPLATE_ARGUMENTS).or_insert(json!({}))["date_string"] = date.into();
         self.server.fit_messages_to_chat_template(&request, &mut body).await?;
-        prefill_reasoning(&request, &mut body);
+        add_reasoning_prefill(&request, &mut body);
         for texts in ["messages", "tools"] {
             body.get_mut(texts).into_iter().for_each(|texts| self.control.escape_json(texts));
         }
@@ -580,7 +587,8 @@ impl EngineProcess for LlamaServer {
     }
 
     fn can_prefill(&self, request: &InferenceRequest, _: &AnswerPrefix) -> bool {
-        request.is_plain_text() || self.has_template && request.is_resumable_by_prefill()
+        request.expects_plain_text_output()
+            || self.has_template && request.is_resumable_by_prefill()
     }
 
     fn start_generation<'e>(
@@ -717,8 +725,11 @@ mod tests {
         });
         let server =
             OpenAiServer::new(&url, ServerTimeouts::default(), &ConnectOptions::default()).unwrap();
-        let sequence =
-            InFlightLlamaRequest::new(&Scheduler::new(KvScheduler::new(512, 1)), &server, &process);
+        let sequence = InFlightLlamaRequest::new(
+            &SharedKvScheduler::new(KvScheduler::new(512, 1)),
+            &server,
+            &process,
+        );
         // Polled once, and dropped while it runs.
         assert!(
             timeout(Duration::ZERO, sequence.send_and_buffer_stream(std::future::pending(), 1))

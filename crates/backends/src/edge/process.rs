@@ -114,7 +114,7 @@ impl ChildProcess {
                     let errors = child.stderr.take();
                     let killer = KillHandle(Arc::new(Mutex::new(child)), Arc::default());
                     let _ = started.send(Ok(killer.clone()));
-                    end.send_replace(Some(monitor_child(&killer, errors)));
+                    end.send_replace(Some(drain_stderr_and_reap_child(&killer, errors)));
                 }
                 Err(error) => _ = started.send(Err(error)),
             }
@@ -125,7 +125,7 @@ impl ChildProcess {
 
     /// Whether the engine binary was actually executed. False after exit code 126 or 127, with which `setpriv`, shells
     /// and the dynamic loader report that they could not run it.
-    pub(super) fn has_started(&self) -> bool {
+    pub(super) fn exec_succeeded(&self) -> bool {
         let status = lock(&self.killer.0).try_wait().ok().flatten();
         !matches!(status.and_then(|status| status.code()), Some(126 | 127))
     }
@@ -196,7 +196,10 @@ impl KillHandle {
 }
 
 /// Reads the child's stderr until it exits, reaps it, and returns the exit reason.
-fn monitor_child(KillHandle(child, reason): &KillHandle, stderr: Option<ChildStderr>) -> String {
+fn drain_stderr_and_reap_child(
+    KillHandle(child, reason): &KillHandle,
+    stderr: Option<ChildStderr>,
+) -> String {
     let mut last = String::new();
     if let Some(errors) = stderr {
         let mut lines = BufReader::new(errors);

@@ -92,7 +92,7 @@ impl ConfiguredServer {
                 let read = private_file::read(path, bizra_config::API_KEY_BYTES_MAX + 2);
                 let bytes = read.map_err(|error| bad("api_key_file", error.to_string()))?;
                 let text = std::str::from_utf8(&bytes).ok().map(str::trim_end);
-                let key = text.and_then(bizra_config::ApiKey::new);
+                let key = text.and_then(bizra_config::ModelServerApiKey::new);
                 Some(key.ok_or_else(|| {
                     bad("api_key_file", "file contains no valid API key".to_owned())
                 })?)

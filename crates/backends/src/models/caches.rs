@@ -77,7 +77,7 @@ impl ExternalModelCaches {
             models.extend(
                 walk_files(&root.join("manifests"))
                     .iter()
-                    .filter_map(|it| model_from_manifest(root, it)),
+                    .filter_map(|it| model_from_ollama_manifest(root, it)),
             );
         }
         for (roots, source) in
@@ -134,13 +134,13 @@ fn model_from_file(path: PathBuf, source: &'static str) -> Option<ExternallyCach
 }
 
 /// Reads the Ollama model described by the manifest at `manifests/HOST/OWNER/NAME/TAG`.
-fn model_from_manifest(root: &Path, path: &Path) -> Option<ExternallyCachedModel> {
+fn model_from_ollama_manifest(root: &Path, path: &Path) -> Option<ExternallyCachedModel> {
     fs::metadata(path).ok().filter(|it| it.len() <= MANIFEST_BYTES_MAX)?;
     let manifest: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
     let layer = |kind: &str| {
         let kind = format!("application/vnd.ollama.image.{kind}");
         let layer = manifest["layers"].as_array()?.iter().find(|it| it["mediaType"] == kind)?;
-        let sha256 = Sha256::from_digest(layer["digest"].as_str()?)?;
+        let sha256 = Sha256::from_prefixed_hex(layer["digest"].as_str()?)?;
         Some(root.join(format!("blobs/sha256-{sha256}")))
     };
     let mut segments = path.iter().rev().map(|it| it.to_str());

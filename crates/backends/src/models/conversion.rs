@@ -10,12 +10,12 @@ use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::model_store::hub::{QuantVariant, choose_variant};
 use bizra_domain::model_store::{Blob, PullProgress, PullStage};
 use bizra_engine::convert::{QUANTIZATIONS, gguf_architecture, is_weight_file};
-use bizra_engine::program::convert_command;
+use bizra_engine::program::build_convert_command;
 use bizra_os::program::with_parent_death_signal;
 use serde_json::Value;
 
 use crate::models::index::StagedFile;
-use crate::models::{ModelStore, ModelStoreError, ProgressFn, StopFlag};
+use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, StopFlag};
 use crate::upstream::sanitize_message;
 
 /// Interval between polls of the converter's status and output size.
@@ -89,14 +89,14 @@ impl GgufConversionPlan {
         store: &ModelStore,
         folder: &Path,
         stop: &StopFlag,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<StagedFile, ModelStoreError> {
         store.ensure_free_space(self.bytes)?;
         let failed =
             |reason: &dyn std::fmt::Display| conversion_error(&self.title, &reason.to_string());
         let name = self.title.rsplit('/').next().unwrap_or_default();
         store.stage_new_file(|part| {
-            let command = convert_command(folder, part.path(), &self.quantization, name)
+            let command = build_convert_command(folder, part.path(), &self.quantization, name)
                 .map_err(|it| failed(&it))?;
             let mut command = with_parent_death_signal(command, "KILL");
             let mut child = command
@@ -133,7 +133,7 @@ impl GgufConversionPlan {
                     sanitize_message,
                 )));
             }
-            part.resume(u64::MAX, stop, &|_| {})
+            part.rehash_for_resume(u64::MAX, stop, &|_| {})
         })
     }
 }

@@ -18,9 +18,9 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use crate::models::conversion::GgufConversionPlan;
-use crate::models::hub::{HubAttemptError, HubBody, HubClient};
+use crate::models::hub::{HubAttemptError, HubClient, HubDownloadResponse};
 use crate::models::index::{StagedFile, StagedModel};
-use crate::models::listing::PendingPull;
+use crate::models::listing::UnfinishedPullRecord;
 use crate::models::part::{PartialFile, StopFlag};
 use crate::models::plan::{
     FileToDownload, HubRepositoryEntry, InstallMethod, PullPlan, add_hint_to_hub_access_error,
@@ -33,7 +33,7 @@ use crate::upstream::root_cause_message;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shared callback that receives the progress of a model download, callable from any thread.
-pub type ProgressReporter = Arc<dyn Fn(PullProgress) + Send + Sync>;
+pub type SharedProgressCallback = Arc<dyn Fn(PullProgress) + Send + Sync>;
 
 /// State shared by the file downloads of one pull.
 #[derive(Clone)]
@@ -44,7 +44,7 @@ pub(super) struct PullDownloader {
     /// Combined size of the files that have finished downloading, in bytes.
     done_bytes: u64,
     total: u64,
-    on_progress: ProgressReporter,
+    on_progress: SharedProgressCallback,
     stop: StopFlag,
 }
 
@@ -58,7 +58,7 @@ pub async fn pull(
     hub: &HubClient,
     plan: &PullPlan,
     now_ms: u64,
-    progress: ProgressReporter,
+    progress: SharedProgressCallback,
 ) -> Result<InstalledModel, ModelStoreError> {
     let download = PullDownloader::new(store, hub, &plan.name, plan.total_bytes(), progress);
     // Cancel the blocking tasks when this future is dropped.
@@ -81,7 +81,7 @@ impl PullDownloader {
         hub: &HubClient,
         name: &ModelName,
         total_bytes: u64,
-        on_progress: ProgressReporter,
+        on_progress: SharedProgressCallback,
     ) -> Self {
         Self {
             store: store.clone(),
@@ -109,7 +109,8 @@ impl PullDownloader {
             })
             .await?;
         let folder = lock.path().with_extension("d");
-        let pending = PendingPull { name: plan.name.clone(), source: plan.source.clone(), blobs };
+        let pending =
+            UnfinishedPullRecord { name: plan.name.clone(), source: plan.source.clone(), blobs };
         // Partial files of another revision would otherwise never be removed.
         let earlier = self
             .store
@@ -176,7 +177,7 @@ impl PullDownloader {
                             &title,
                             tag.as_deref(),
                             &weights,
-                            pull.store.available_memory(),
+                            pull.store.detect_model_memory_budget(),
                         )
                     })
                     .await?;
@@ -188,7 +189,7 @@ impl PullDownloader {
                 let is_same = |_: &InstalledModel, it: &ModelRecord| {
                     it.source == arrival.source && it.quantization == conversion.quantization
                 };
-                let earlier = match self.store.find_record(is_same) {
+                let earlier = match self.store.find_undamaged_record(is_same) {
                     Some(record) => {
                         self.run_blocking(move |pull| {
                             pull.find_local_copy(Blob {
@@ -205,7 +206,7 @@ impl PullDownloader {
                     None => {
                         let weights = self.find_or_download_all(&files, conversion.bytes).await?;
                         self.run_blocking(move |pull| {
-                            pull.convert(&conversion, &folder, &names, weights)
+                            pull.convert_weights_to_gguf(&conversion, &folder, &names, weights)
                         })
                         .await?
                     }
@@ -240,7 +241,7 @@ impl PullDownloader {
 
     /// Converts `weights` to GGUF and deletes the source files. They are kept for a retry if the conversion was
     /// cancelled or the disk was full.
-    fn convert(
+    fn convert_weights_to_gguf(
         &self,
         conversion: &GgufConversionPlan,
         folder: &Path,
@@ -346,7 +347,7 @@ impl PullDownloader {
         }
         let mut part = self
             .run_blocking_with_file(part, move |pull, mut part| {
-                part.resume(blob.bytes, &pull.stop, &|bytes| {
+                part.rehash_for_resume(blob.bytes, &pull.stop, &|bytes| {
                     pull.report_progress(PullStage::Checking, bytes, None)
                 })?;
                 Ok(part)
@@ -494,10 +495,10 @@ impl PullDownloader {
     async fn receive_body(
         &self,
         mut part: PartialFile,
-        body: HubBody,
+        body: HubDownloadResponse,
         total_bytes: u64,
     ) -> Result<(PartialFile, Option<String>), ModelStoreError> {
-        let HubBody { mut response, is_appended, etag } = body;
+        let HubDownloadResponse { mut response, is_appended, etag } = body;
         part = self
             .run_blocking_with_file(part, move |_, mut part| {
                 if !is_appended {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_config::Config;
-use bizra_domain::engine_build::{LlamaCppBuild, parse_devices};
+use bizra_domain::engine_build::{LlamaCppBuild, parse_llama_server_gpu_list};
 use bizra_domain::hardware::Gpu;
 use bizra_domain::model_store::{Blob, ModelName, PullProgress, PullStage, Sha256};
 use bizra_engine::build_id;
@@ -27,7 +27,7 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
 use crate::edge::llama_server::{LlamaServerSettings, PROGRAM, command_output, query_version};
-use crate::models::download::{ProgressReporter, PullDownloader};
+use crate::models::download::{PullDownloader, SharedProgressCallback};
 use crate::models::hub::{HubClient, parse_secure_url};
 use crate::models::part::{PartialFile, random_file_name};
 use crate::models::plan::FileToDownload;
@@ -95,7 +95,7 @@ struct ReleaseAsset {
     browser_download_url: String,
 }
 
-/// Returns the resolved path of the executable that [`install`] put in `data_dir`. Each installation has a different
+/// Returns the resolved path of the executable that [`install_llama_cpp`] put in `data_dir`. Each installation has a different
 /// path.
 #[must_use]
 pub fn installed_executable(data_dir: &Path) -> Option<PathBuf> {
@@ -104,7 +104,9 @@ pub fn installed_executable(data_dir: &Path) -> Option<PathBuf> {
 
 /// Lists the GPUs that `program` would use; `None` if `--list-devices` fails.
 fn list_gpus(program: &Path) -> Option<Vec<Gpu>> {
-    command_output(program, "--list-devices").ok().map(|output| parse_devices(&output))
+    command_output(program, "--list-devices")
+        .ok()
+        .map(|output| parse_llama_server_gpu_list(&output))
 }
 
 /// Returns the total memory of the GPUs that `executable` would use, in bytes; `None` if it fails to list them. Blocking.
@@ -148,10 +150,10 @@ pub fn list_engines(config: &Config) -> Vec<AvailableEngineInfo> {
 ///
 /// # Errors
 /// If no build can be downloaded and started. An earlier installation then stays active.
-pub async fn install(
+pub async fn install_llama_cpp(
     config: &Config,
     requested_build: Option<LlamaCppBuild>,
-    on_progress: ProgressReporter,
+    on_progress: SharedProgressCallback,
 ) -> Result<AvailableEngineInfo, ModelStoreError> {
     let name = ModelName::parse("llama.cpp")?;
     let hub = HubClient::from_config(&config.inference.models)?;
@@ -171,7 +173,7 @@ pub async fn install(
     let installer = LlamaCppInstaller { store, hub, name, on_progress };
     let gpus = machine::detect_resources().gpus.unwrap_or_default();
     let builds = requested_build.map_or_else(
-        || LlamaCppBuild::candidates(OS, ARCH, &gpus, Path::new("/opt/rocm").is_dir()),
+        || LlamaCppBuild::candidates_for_platform(OS, ARCH, &gpus, Path::new("/opt/rocm").is_dir()),
         |it| vec![it],
     );
     let releases = match requested_build {
@@ -228,7 +230,7 @@ struct LlamaCppInstaller {
     store: ModelStore,
     hub: HubClient,
     name: ModelName,
-    on_progress: ProgressReporter,
+    on_progress: SharedProgressCallback,
 }
 
 impl LlamaCppInstaller {
@@ -262,7 +264,11 @@ impl LlamaCppInstaller {
         let program = match build {
             LlamaCppBuild::CondaForge => self.install_from_conda_forge(install_dir).await?,
             _ => {
-                self.unpack(&release_archives(build, releases.as_ref()?)?, install_dir).await?;
+                self.download_and_unpack(
+                    &release_archives(build, releases.as_ref()?)?,
+                    install_dir,
+                )
+                .await?;
                 install_dir.join(PROGRAM)
             }
         };
@@ -281,7 +287,11 @@ impl LlamaCppInstaller {
     }
 
     /// Downloads archives, checks their digests, and unpacks all into `folder`.
-    async fn unpack(&self, files: &[FileToDownload], folder: &Path) -> Result<(), String> {
+    async fn download_and_unpack(
+        &self,
+        files: &[FileToDownload],
+        folder: &Path,
+    ) -> Result<(), String> {
         let total = files.iter().map(|file| file.blob.bytes).sum();
         let mut download = PullDownloader::new(
             &self.store,
@@ -322,7 +332,7 @@ impl LlamaCppInstaller {
                             "{}/{platform}/{}",
                             MICROMAMBA[0], MICROMAMBA[1]
                         ));
-                        self.unpack(&[FileToDownload { blob, url }], &scratch).await?;
+                        self.download_and_unpack(&[FileToDownload { blob, url }], &scratch).await?;
                         scratch.join("micromamba")
                     }
                     None => find_executable(Path::new("micromamba"))
@@ -379,7 +389,7 @@ fn release_archives(
         let names: Vec<&str> = assets.iter().map(|asset| asset.name.as_str()).collect();
         let wanted = build.select_assets(OS, ARCH, tag_name, &names);
         let file = |asset: &ReleaseAsset| {
-            let sha256 = asset.digest.as_deref().and_then(Sha256::from_digest);
+            let sha256 = asset.digest.as_deref().and_then(Sha256::from_prefixed_hex);
             let blob = Blob {
                 sha256: sha256.ok_or_else(|| {
                     format!("release file {} has no SHA-256", sanitize_message(&asset.name))

@@ -4,8 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bizra_domain::model_store::catalogue::CatalogueError;
-use bizra_domain::model_store::index::IndexError;
-use bizra_domain::model_store::transfer::TransferError;
+use bizra_domain::model_store::index::ModelIndexError;
+use bizra_domain::model_store::transfer::PermanentDownloadError;
 use bizra_domain::model_store::{DiskFull, ModelName, ModelNameError, Sha256};
 use bizra_os::private_file::PrivateFileError;
 
@@ -25,7 +25,7 @@ pub enum ModelStoreError {
     File(#[from] PrivateFileError),
     /// The store's index of installed models is corrupt or full, or the model name is taken.
     #[error(transparent)]
-    Index(#[from] IndexError),
+    Index(#[from] ModelIndexError),
     /// Invalid model name.
     #[error(transparent)]
     Name(#[from] ModelNameError),
@@ -83,7 +83,7 @@ pub enum ModelStoreError {
     SizeExceeded(u64),
     /// The Hugging Face Hub rejected the request, or sent an unusable response.
     #[error("{0}")]
-    Transfer(#[from] TransferError),
+    Transfer(#[from] PermanentDownloadError),
     /// All download retries failed.
     #[error(
         "download failed after {tries} attempts without progress; last error: {reason}; set a mirror \

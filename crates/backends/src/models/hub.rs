@@ -9,8 +9,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bizra_domain::model_store::transfer::{
-    BACKOFF_INITIAL, DownloadResponseHead, NextDownloadAction, REDIRECTS_MAX, RangeRequest,
-    TransferError, may_follow_redirect, next_transfer_step, retry_backoff,
+    BACKOFF_INITIAL, DownloadResponseHead, NextDownloadAction, PermanentDownloadError,
+    REDIRECTS_MAX, RangeRequest, may_follow_redirect, next_download_action, retry_backoff,
 };
 use bizra_os::clock;
 use reqwest::header::{
@@ -94,7 +94,7 @@ pub(super) enum HubAttemptError {
 
 /// Successful response whose body has not been read yet.
 #[derive(Debug)]
-pub(super) struct HubBody {
+pub(super) struct HubDownloadResponse {
     pub(super) response: Response,
     /// Whether the body continues the partial download; otherwise it is the whole file.
     pub(super) is_appended: bool,
@@ -242,7 +242,7 @@ impl HubClient {
         offset: u64,
         total_bytes: Option<u64>,
         etag: Option<&str>,
-    ) -> Result<HubBody, HubAttemptError> {
+    ) -> Result<HubDownloadResponse, HubAttemptError> {
         let mut url = start_url.clone();
         for _ in 0..=REDIRECTS_MAX {
             let is_hub = url.origin() == self.endpoint.origin();
@@ -255,7 +255,7 @@ impl HubClient {
             };
             let mut head = response_head(&response);
             head.length = head.length.filter(|_| total_bytes.is_some());
-            let is_appended = match next_transfer_step(&asked, &head) {
+            let is_appended = match next_download_action(&asked, &head) {
                 NextDownloadAction::Follow => {
                     let location = header_text(response.headers(), &LOCATION).unwrap_or_default();
                     url = resolve_redirect(is_loopback(start_url), &url, &location)?;
@@ -268,17 +268,19 @@ impl HubClient {
                     return Err(HubAttemptError::Retry { reason, after });
                 }
                 // The token is only sent to the hub, so do not suggest one for other hosts.
-                NextDownloadAction::GiveUp(TransferError::TokenMissing(status))
+                NextDownloadAction::GiveUp(PermanentDownloadError::TokenMissing(status))
                     if start_url.origin() != self.endpoint.origin() =>
                 {
-                    return Err(HubAttemptError::Fatal(TransferError::Status(status).into()));
+                    return Err(HubAttemptError::Fatal(
+                        PermanentDownloadError::Status(status).into(),
+                    ));
                 }
                 NextDownloadAction::GiveUp(refusal) => {
                     return Err(HubAttemptError::Fatal(refusal.into()));
                 }
             };
             let etag = header_text(response.headers(), &ETAG);
-            return Ok(HubBody { response, is_appended, etag });
+            return Ok(HubDownloadResponse { response, is_appended, etag });
         }
         let reason = format!("the server redirected more than {REDIRECTS_MAX} times");
         Err(HubAttemptError::Fatal(ModelStoreError::Address(reason)))

@@ -14,7 +14,9 @@ use crate::models::conversion::{self, GgufConversionPlan};
 use crate::models::index::{StagedFile, StagedModel};
 use crate::models::inspect::inspect_model_header;
 use crate::models::part::{PartialFile, StopFlag, finalize_sha256, hash_file, random_file_name};
-use crate::models::{CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError, ProgressFn};
+use crate::models::{
+    CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError, ProgressCallbackRef,
+};
 
 /// Maximum directory entries scanned when deleting the temporary files of interrupted model imports.
 const LEFTOVERS_MAX: usize = 256;
@@ -33,7 +35,7 @@ impl ModelStore {
         catalogue: &ModelCatalogue,
         should_link: bool,
         now_ms: u64,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<InstalledModel, ModelStoreError> {
         let stop = StopFlag::default();
         let file_name = std::path::absolute(path)
@@ -50,7 +52,7 @@ impl ModelStore {
                 &file_name,
                 None,
                 &converted_from,
-                self.available_memory(),
+                self.detect_model_memory_budget(),
             )?;
             vec![conversion.convert_to_gguf(self, path, &stop, on_progress)?]
         } else {
@@ -88,7 +90,7 @@ impl ModelStore {
         cached: &ExternallyCachedModel,
         now_ms: u64,
         stop: &StopFlag,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<InstalledModel, ModelStoreError> {
         self.install_staged(StagedModel {
             name: cached.name.clone(),
@@ -114,7 +116,7 @@ impl ModelStore {
         projector: Option<&Path>,
         should_link: bool,
         stop: &StopFlag,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<Vec<StagedFile>, ModelStoreError> {
         let found = fs::metadata(path).map_err(|source| ModelStoreError::io(path, source))?;
         let not_a_file = |reason| ModelStoreError::NotAFile { path: path.to_owned(), reason };

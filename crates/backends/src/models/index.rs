@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bizra_domain::model_store::index::{
-    INDEX_BYTES_MAX, IndexError, ModelIndex, ModelRecord, NAMES_MAX, sanitize_text,
+    INDEX_BYTES_MAX, ModelIndex, ModelIndexError, ModelRecord, NAMES_MAX,
+    truncate_and_blank_control_chars,
 };
 use bizra_domain::model_store::{Blob, ModelName, Sha256};
 use bizra_os::private_file;
@@ -139,7 +140,7 @@ impl ModelStore {
             if !index
                 .records()
                 .iter()
-                .any(|record| entry.file_name() == record.content_id().as_str())
+                .any(|record| entry.file_name() == record.file_set_digest().as_str())
             {
                 fs::remove_dir_all(entry.path())
                     .map_err(|source| ModelStoreError::io(&entry.path(), source))?;
@@ -158,9 +159,9 @@ impl ModelStore {
         let index = self.read_index()?;
         match index.find(name) {
             Some(known) if known.is_imported() && Some(known.sha256) != first_file_sha256 => {
-                Err(IndexError::Taken { name: name.clone(), sha256: known.sha256 }.into())
+                Err(ModelIndexError::Taken { name: name.clone(), sha256: known.sha256 }.into())
             }
-            None if index.records().len() >= NAMES_MAX => Err(IndexError::Full.into()),
+            None if index.records().len() >= NAMES_MAX => Err(ModelIndexError::Full.into()),
             _ => Ok(()),
         }
     }
@@ -194,9 +195,9 @@ impl ModelStore {
             quantization: String::new(),
             parameters: 0,
             context: 0,
-            licence: licence.as_deref().map(sanitize_text),
-            source: sanitize_text(&source),
-            file_name: Some(sanitize_text(&file_name)),
+            licence: licence.as_deref().map(truncate_and_blank_control_chars),
+            source: truncate_and_blank_control_chars(&source),
+            file_name: Some(truncate_and_blank_control_chars(&file_name)),
             added_ms: now_ms,
             shards: shards.to_vec(),
             projector,
@@ -216,8 +217,10 @@ impl ModelStore {
                 return Err(ModelStoreError::NotAModel { what: record.name.to_string(), reason });
             }
         };
-        (record.architecture, record.quantization) =
-            (sanitize_text(&facts.architecture), sanitize_text(&facts.quantization));
+        (record.architecture, record.quantization) = (
+            truncate_and_blank_control_chars(&facts.architecture),
+            truncate_and_blank_control_chars(&facts.quantization),
+        );
         (record.parameters, record.context) = (facts.parameters, facts.context);
 
         let _lock = self.lock_index()?;
@@ -239,12 +242,12 @@ impl ModelStore {
         // Relative, so that the data directory can move.
         let blobs: Vec<_> =
             record.blobs().map(|it| format!("../../blobs/sha256/{}", it.sha256).into()).collect();
-        symlink_model_files(&self.snapshots_dir().join(record.content_id()), &record, &blobs)?;
+        symlink_model_files(&self.snapshots_dir().join(record.file_set_digest()), &record, &blobs)?;
         self.write_index(&index)?;
         if is_update {
             self.collect_garbage(&index)?;
         }
-        Ok(self.describe_installed(&record))
+        Ok(self.installed_model_from_record(&record))
     }
 
     fn commit_blob(&self, file: StagedFile) -> Result<(), ModelStoreError> {

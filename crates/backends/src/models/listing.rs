@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use bizra_domain::model_store::catalogue::{CatalogueEntry, ModelCatalogue};
 use bizra_domain::model_store::index::ModelRecord;
 use bizra_domain::model_store::listing::ListedModel;
-use bizra_domain::model_store::{Blob, ModelName, Presence};
+use bizra_domain::model_store::{Blob, ModelInstallState, ModelName};
 use bizra_proof::digest::domain_separated_digest;
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +17,7 @@ const PARTIALS_MAX: usize = 4096;
 
 /// Contents of the `.pull` file that records an unfinished pull.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct PendingPull {
+pub(super) struct UnfinishedPullRecord {
     pub(super) name: ModelName,
     pub(super) source: String,
     pub(super) blobs: Vec<Blob>,
@@ -31,7 +31,7 @@ impl ModelStore {
     }
 
     /// Returns the paths of a pull's partial files, followed by that of its `.pull` file.
-    pub(super) fn pending_pull_file_paths(&self, pending: &PendingPull) -> Vec<PathBuf> {
+    pub(super) fn pending_pull_file_paths(&self, pending: &UnfinishedPullRecord) -> Vec<PathBuf> {
         pending
             .blobs
             .iter()
@@ -40,7 +40,7 @@ impl ModelStore {
             .collect()
     }
 
-    pub(super) fn pending_pulls(&self) -> Vec<PendingPull> {
+    pub(super) fn pending_pulls(&self) -> Vec<UnfinishedPullRecord> {
         let paths = fs::read_dir(self.partial_dir())
             .into_iter()
             .flatten()
@@ -69,14 +69,18 @@ impl ModelStore {
     pub fn list(&self, catalogue: &ModelCatalogue) -> Result<Vec<ListedModel>, ModelStoreError> {
         let index = self.read_index()?;
         let mut listed: Vec<_> =
-            index.records().iter().map(|it| self.describe_installed_model(it, catalogue)).collect();
+            index.records().iter().map(|it| self.listed_model_from_record(it, catalogue)).collect();
         let pending =
-            self.pending_pulls().into_iter().map(|PendingPull { name, source, blobs }| {
+            self.pending_pulls().into_iter().map(|UnfinishedPullRecord { name, source, blobs }| {
                 ListedModel {
                     bytes_here: self.downloaded_bytes(&blobs),
                     bytes: blobs.iter().map(|blob| blob.bytes).sum(),
                     source,
-                    ..listed_model_from_catalogue(&name, Presence::Partial, catalogue.find(&name))
+                    ..listed_model_from_catalogue(
+                        &name,
+                        ModelInstallState::Partial,
+                        catalogue.find(&name),
+                    )
                 }
             });
         let cached = self.caches.models().into_iter().map(|it| ListedModel {
@@ -84,10 +88,10 @@ impl ModelStore {
             bytes_here: it.bytes,
             description: Some(format!("in {}; pulling links it instead of copying", it.source)),
             source: it.source.to_owned(),
-            ..listed_model_from_catalogue(&it.name, Presence::Cached, None)
+            ..listed_model_from_catalogue(&it.name, ModelInstallState::Cached, None)
         });
         let offered = catalogue.entries().iter().map(|entry| {
-            listed_model_from_catalogue(&entry.name, Presence::Available, Some(entry))
+            listed_model_from_catalogue(&entry.name, ModelInstallState::Available, Some(entry))
         });
         for model in pending.filter(|it| it.bytes_here > 0).chain(cached).chain(offered) {
             if !listed.iter().any(|known| known.name.eq_ignore_case(&model.name)) {
@@ -97,16 +101,16 @@ impl ModelStore {
         Ok(listed)
     }
 
-    fn describe_installed_model(
+    fn listed_model_from_record(
         &self,
         record: &ModelRecord,
         catalogue: &ModelCatalogue,
     ) -> ListedModel {
         let presence = match self.has_all_files(record) {
-            false => Presence::Missing,
-            true if record.damage.is_some() => Presence::Damaged,
-            true if is_locked(&self.blob_path(&record.sha256)) => Presence::Loaded,
-            true => Presence::Installed,
+            false => ModelInstallState::Missing,
+            true if record.damage.is_some() => ModelInstallState::Damaged,
+            true if is_locked(&self.blob_path(&record.sha256)) => ModelInstallState::Loaded,
+            true => ModelInstallState::Installed,
         };
         // A catalogue name may have been given to a different model.
         let is_this = |entry: &&CatalogueEntry| match entry.pinned_file() {
@@ -141,7 +145,7 @@ impl ModelStore {
 /// Builds a model list entry using only what the catalogue of downloadable models says about `name`.
 fn listed_model_from_catalogue(
     name: &ModelName,
-    presence: Presence,
+    presence: ModelInstallState,
     entry: Option<&CatalogueEntry>,
 ) -> ListedModel {
     let pinned = entry.and_then(CatalogueEntry::pinned_file);

@@ -125,7 +125,7 @@ impl PartialFile {
 
     /// Hashes the existing contents so that appending can resume. A file larger than `total_bytes` bytes is truncated to
     /// zero.
-    pub(super) fn resume(
+    pub(super) fn rehash_for_resume(
         &mut self,
         total_bytes: u64,
         stop: &StopFlag,

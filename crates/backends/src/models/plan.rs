@@ -9,8 +9,8 @@ use bizra_domain::model_store::catalogue::{
 use bizra_domain::model_store::hub::{
     HuggingFaceModelRef, base_name, choose_variant, find_projector, gguf_variants,
 };
-use bizra_domain::model_store::index::{ModelRecord, sanitize_text};
-use bizra_domain::model_store::transfer::TransferError;
+use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
+use bizra_domain::model_store::transfer::PermanentDownloadError;
 use bizra_domain::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
 use bizra_engine::convert::{SIDE_FILE_BYTES_MAX, SIDE_FILES, is_weight_file};
 use bizra_proof::bytes::to_hex;
@@ -127,7 +127,7 @@ impl PullPlan {
     }
 
     /// Builds the download plan for the exact model file that a catalogue entry specifies.
-    fn from_pinned(hub: &HubClient, entry: &CatalogueEntry, file: &ModelFile) -> Self {
+    fn from_catalogue_entry(hub: &HubClient, entry: &CatalogueEntry, file: &ModelFile) -> Self {
         let DownloadSource::Hub { repository, revision } = &file.from;
         let url = join_url(&hub.endpoint, &[repository, "resolve", revision, &file.path]);
         Self {
@@ -199,13 +199,13 @@ impl PullPlan {
     ) -> Result<Self, ModelStoreError> {
         let entry = catalogue.find(name);
         if let Some((entry, file)) = entry.and_then(|entry| Some((entry, entry.pinned_file()?))) {
-            return Ok(Self::from_pinned(hub, entry, file));
+            return Ok(Self::from_catalogue_entry(hub, entry, file));
         }
         let (searched, wanted) = (store.clone(), name.clone());
         let found = spawn_blocking(move || {
             Ok::<_, ModelStoreError>((
                 searched.read_index()?.find(&wanted).cloned(),
-                searched.find_cached(&wanted),
+                searched.find_in_external_caches(&wanted),
             ))
         });
         let (installed, cached) = found.await.map_err(|_| ModelStoreError::Panicked)??;
@@ -264,11 +264,14 @@ impl PullPlan {
                 }),
                 // The hub masks the digests of a gated repository.
                 Some(Err(_)) => Err(add_hint_to_hub_access_error(
-                    TransferError::TokenMissing(403).into(),
+                    PermanentDownloadError::TokenMissing(403).into(),
                     hub,
                     repository,
                 )),
-                None => Err(fail(format!("the hub has no SHA-256 of {}", sanitize_text(path)))),
+                None => Err(fail(format!(
+                    "the hub has no SHA-256 of {}",
+                    truncate_and_blank_control_chars(path)
+                ))),
             }
         };
         let sizes: BTreeMap<&str, u64> =
@@ -278,11 +281,11 @@ impl PullPlan {
             sizes.keys().copied().filter(|path| is_weight_file(path)).collect();
         let (paths, method) = if !variants.is_empty() {
             let store = store.clone();
-            let memory = spawn_blocking(move || store.available_memory())
+            let memory = spawn_blocking(move || store.detect_model_memory_budget())
                 .await
                 .map_err(|_| ModelStoreError::Panicked)?;
             let chosen = choose_variant(&variants, tag, &[], memory)
-                .map_err(|error| fail(sanitize_text(&error.to_string())))?;
+                .map_err(|error| fail(truncate_and_blank_control_chars(&error.to_string())))?;
             let projector = find_projector(&sizes);
             let method = InstallMethod::Gguf {
                 has_projector: projector.is_some(),
@@ -333,7 +336,7 @@ impl PullPlan {
 
 impl ModelStore {
     /// Finds the model `name` in other applications' caches. Blocks on directory I/O.
-    pub fn find_cached(&self, name: &ModelName) -> Option<ExternallyCachedModel> {
+    pub fn find_in_external_caches(&self, name: &ModelName) -> Option<ExternallyCachedModel> {
         self.caches.models().into_iter().find(|it| it.name.eq_ignore_case(name))
     }
 }
@@ -373,7 +376,10 @@ async fn list_repository(
         |sha: &&str| sha.len() == 40 && sha.bytes().all(|byte| byte.is_ascii_hexdigit());
     let revision = info["sha"].as_str().filter(is_commit).ok_or_else(invalid)?.to_owned();
     let card = &info["cardData"];
-    let licence = card["license_name"].as_str().or(card["license"].as_str()).map(sanitize_text);
+    let licence = card["license_name"]
+        .as_str()
+        .or(card["license"].as_str())
+        .map(truncate_and_blank_control_chars);
     let mut url = join_url(&hub.endpoint, &["api/models", repository, "tree", &revision]);
     url.set_query(Some("recursive=true"));
     let mut entries = BTreeMap::new();
@@ -395,13 +401,13 @@ pub(super) fn add_hint_to_hub_access_error(
 ) -> ModelStoreError {
     let page = join_url(&hub.endpoint, &[repository]);
     let reason = match error {
-        ModelStoreError::Transfer(TransferError::TokenMissing(status)) => format!(
+        ModelStoreError::Transfer(PermanentDownloadError::TokenMissing(status)) => format!(
             "access denied (HTTP {status}): the repository is gated, private or misspelled. Open {page}, accept the license if asked, and set HF_TOKEN to a token from your account's settings"
         ),
-        ModelStoreError::Transfer(TransferError::TokenRefused(status)) => format!(
+        ModelStoreError::Transfer(PermanentDownloadError::TokenRefused(status)) => format!(
             "the hub rejected this HF_TOKEN (HTTP {status}). Open {page} with the token's account and accept the license; also check the name, and that the token may read gated repositories"
         ),
-        ModelStoreError::Transfer(TransferError::NotFound(status)) => {
+        ModelStoreError::Transfer(PermanentDownloadError::NotFound(status)) => {
             format!("the hub has no such repository or file (HTTP {status}); check {page}")
         }
         error => return error,

@@ -34,13 +34,13 @@ const SPEEDUP_MIN: f64 = 1.15;
 
 /// Persisted set of the models that benefit from speculative decoding.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct SpeculativeDecodingModels(BTreeSet<String>);
+pub struct SpeculativeDecodingAllowlist(BTreeSet<String>);
 
-fn model_key(model: &ScannedModel) -> String {
+fn model_tuning_key(model: &ScannedModel) -> String {
     format!("{} {}", model.name, model.header.as_ref().map_or(0, |it| it.weights_bytes))
 }
 
-impl SpeculativeDecodingModels {
+impl SpeculativeDecodingAllowlist {
     /// Reads the results stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(SPECULATION_FILE)).unwrap_or_default())
@@ -49,7 +49,7 @@ impl SpeculativeDecodingModels {
 
     /// Returns the speculative decoding mode to use for `model`.
     pub fn mode_for(&self, model: &ScannedModel) -> SpeculativeDecoding {
-        if self.0.contains(&model_key(model)) {
+        if self.0.contains(&model_tuning_key(model)) {
             SpeculativeDecoding::NgramMod
         } else {
             SpeculativeDecoding::None
@@ -67,8 +67,8 @@ impl SpeculativeDecodingModels {
         speedup: f64,
     ) -> io::Result<SpeculativeDecoding> {
         let mut tuning = Self::read(data_dir);
-        tuning.0.remove(&model_key(model));
-        tuning.0.extend((speedup >= SPEEDUP_MIN).then(|| model_key(model)));
+        tuning.0.remove(&model_tuning_key(model));
+        tuning.0.extend((speedup >= SPEEDUP_MIN).then(|| model_tuning_key(model)));
         private_file::write(data_dir, SPECULATION_FILE, &serde_json::to_vec(&tuning)?)
             .map_err(io::Error::other)?;
         Ok(tuning.mode_for(model))
@@ -88,7 +88,7 @@ const ANSWER_TOKENS: f64 = 200.0;
 /// Break-even prompt lengths in tokens, per model and llama.cpp build. For shorter prompts, the built-in engine answers
 /// sooner than llama.cpp.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BuiltInEnginePromptThresholds(BTreeMap<String, usize>);
+pub struct EngineBreakEvenPromptLengths(BTreeMap<String, usize>);
 
 /// Prefill and decode time of an engine, in seconds per token.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +97,7 @@ pub struct PrefillDecodeSecondsPerToken {
     decode: f64,
 }
 
-impl BuiltInEnginePromptThresholds {
+impl EngineBreakEvenPromptLengths {
     /// Reads the measurements stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(ENGINES_FILE)).unwrap_or_default())
@@ -119,7 +119,7 @@ impl BuiltInEnginePromptThresholds {
         let program = model.server.as_ref().map(|server| {
             FileSetFingerprint::for_model(&server.program).ok().map(|it| it.modified())
         });
-        format!("{} {:?}", model_key(model), program.flatten().unwrap_or_default())
+        format!("{} {:?}", model_tuning_key(model), program.flatten().unwrap_or_default())
     }
 
     /// Returns the prompt length in tokens below which the built-in engine runs `model` faster than llama.cpp; `None`
@@ -155,11 +155,11 @@ impl PrefillDecodeSecondsPerToken {
 ///
 /// # Errors
 /// If the engine fails or the model generates too few tokens.
-pub async fn measure_token_times(
+pub async fn measure_prefill_and_decode_times(
     engine: &dyn EngineProcess,
 ) -> Result<PrefillDecodeSecondsPerToken, ServerError> {
     let raw = RawInferenceRequest {
-        prompt: file_rewrite_prompt(0..2),
+        prompt: code_edit_benchmark_prompt(0..2),
         form: InferenceRequestKind::Completion,
         max_tokens: Some(TIMED_TOKENS),
         temperature: Some(0.0),
@@ -191,7 +191,7 @@ pub async fn measure_token_times(
 
 /// Builds a benchmark prompt that makes the model repeat a Python file with one change. The file has one four-line
 /// function per index in `functions`.
-pub fn file_rewrite_prompt(functions: std::ops::Range<usize>) -> String {
+pub fn code_edit_benchmark_prompt(functions: std::ops::Range<usize>) -> String {
     let verbs = ["count", "sort", "load", "check", "merge"];
     let nouns = [
         "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
@@ -241,7 +241,7 @@ pub async fn tune_speculative_decoding(
     Ok(SpeculativeDecodingBenchmark {
         model: model.name.clone(),
         speedup,
-        speculation: SpeculativeDecodingModels::record_speedup(data_dir, model, speedup)?,
+        speculation: SpeculativeDecodingAllowlist::record_speedup(data_dir, model, speedup)?,
     })
 }
 
@@ -253,7 +253,7 @@ async fn measure_speedup(
     let mut ratios = Vec::new();
     for round in 0..ROUNDS {
         let ask = |tokens| {
-            let prompt = file_rewrite_prompt(10 * round..10 * round + 10);
+            let prompt = code_edit_benchmark_prompt(10 * round..10 * round + 10);
             RawInferenceRequest {
                 prompt,
                 form: InferenceRequestKind::Completion,

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::Path;
 
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_domain::model_store::index::{ModelRecord, sanitize_text};
+use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelIntegrityReport};
 use bizra_domain::model_store::{Blob, ModelName, PullProgress, PullStage};
 
 use crate::models::part::{StopFlag, finalize_sha256, hash_file};
-use crate::models::{ModelStore, ModelStoreError, ProgressFn, repair_command};
+use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, repair_command};
 
 impl ModelStore {
     /// Verifies the size and SHA-256 of the files of the model `name`, or of all installed models. Blocks while the
@@ -22,7 +22,7 @@ impl ModelStore {
         &self,
         name: Option<&ModelName>,
         stop: &StopFlag,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<Vec<ModelIntegrityReport>, ModelStoreError> {
         let index = self.read_index()?;
         if let Some(name) = name
@@ -35,7 +35,7 @@ impl ModelStore {
             records.filter(|record| name.is_none_or(|name| record.name.eq_ignore_case(name)));
         let mut verified = Vec::new();
         for record in records {
-            let condition = self.verify_record(record, stop, on_progress)?;
+            let condition = self.verify_files_and_record_damage(record, stop, on_progress)?;
             let (name, repair) = (
                 record.name.clone(),
                 (condition != FileIntegrityStatus::Ok).then(|| repair_command(record)),
@@ -50,7 +50,11 @@ impl ModelStore {
     ///
     /// # Errors
     /// A description of the damage, with the command that repairs it.
-    pub fn verify_digest(&self, path: &Path, digest: &str) -> Result<Vec<String>, String> {
+    pub fn verify_and_get_source_hashes(
+        &self,
+        path: &Path,
+        digest: &str,
+    ) -> Result<Vec<String>, String> {
         let index = self.read_index().unwrap_or_default();
         let record = index.records().iter().find(|record| self.model_path(record) == path);
         // The digest does not cover the projector.
@@ -65,7 +69,7 @@ impl ModelStore {
             return Ok(record.converted_from.iter().map(|it| it.sha256.to_hex()).collect());
         }
         let reason = match self
-            .verify_record(record, &StopFlag::default(), &|_| {})
+            .verify_files_and_record_damage(record, &StopFlag::default(), &|_| {})
             .map_err(|error| error.to_string())?
         {
             FileIntegrityStatus::Ok => {
@@ -75,17 +79,17 @@ impl ModelStore {
             FileIntegrityStatus::Missing => "a file of the model is missing".to_owned(),
         };
         Err(self
-            .describe_installed(&ModelRecord { damage: Some(reason), ..record.clone() })
+            .installed_model_from_record(&ModelRecord { damage: Some(reason), ..record.clone() })
             .damage
             .unwrap_or_default())
     }
 
     /// Hashes all files of a model, and records in the index whether it is damaged.
-    fn verify_record(
+    fn verify_files_and_record_damage(
         &self,
         record: &ModelRecord,
         stop: &StopFlag,
-        on_progress: ProgressFn<'_>,
+        on_progress: ProgressCallbackRef<'_>,
     ) -> Result<FileIntegrityStatus, ModelStoreError> {
         let (mut found, mut done) = (FileIntegrityStatus::Ok, 0);
         for blob in record.blobs() {
@@ -102,7 +106,9 @@ impl ModelStore {
             done += blob.bytes;
         }
         let damage = match &found {
-            FileIntegrityStatus::Damaged { reason } => Some(sanitize_text(reason)),
+            FileIntegrityStatus::Damaged { reason } => {
+                Some(truncate_and_blank_control_chars(reason))
+            }
             FileIntegrityStatus::Ok | FileIntegrityStatus::Missing => None,
         };
         if let Err(error) =

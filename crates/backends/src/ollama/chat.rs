@@ -1,16 +1,16 @@
 //! Request body and response stream of Ollama's `/api/chat` and `/api/generate`.
 
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::logprobs::TokenLogprobs;
-use bizra_domain::inference::tools::{AnswerFormat, ToolCall};
+use bizra_domain::inference::tools::{StructuredOutputFormat, ToolCall};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use ollama_rs::generation::completion::request::GenerationRequest;
 use reqwest::Response;
 use serde_json::{Value, json};
 
-use crate::ollama::frames::{FrameError, FrameParser, OllamaFrame};
+use crate::ollama::frames::{OllamaFrame, OllamaFrameParser, OllamaStreamError};
 use crate::openai::chat::tool_json;
 use crate::upstream::{LOGPROBS_MAX, ServerTimeouts, root_cause_message};
 
@@ -18,7 +18,7 @@ use crate::upstream::{LOGPROBS_MAX, ServerTimeouts, root_cause_message};
 #[derive(Debug)]
 pub struct OllamaStream {
     response: Response,
-    frames: FrameParser,
+    frames: OllamaFrameParser,
     timeouts: ServerTimeouts,
     has_begun: bool,
     max_tokens: usize,
@@ -29,7 +29,7 @@ pub struct OllamaStream {
 impl OllamaStream {
     /// Wraps the streaming HTTP response `response`.
     pub(super) fn new(response: Response, timeouts: ServerTimeouts, max_tokens: usize) -> Self {
-        let (frames, calls, logprobs) = (FrameParser::default(), Vec::new(), Vec::new());
+        let (frames, calls, logprobs) = (OllamaFrameParser::default(), Vec::new(), Vec::new());
         Self { response, frames, timeouts, has_begun: false, max_tokens, calls, logprobs }
     }
 
@@ -59,7 +59,7 @@ impl OllamaStream {
             match tokio::time::timeout(wait, self.response.chunk()).await {
                 Ok(Ok(Some(bytes))) => self.frames.push(&bytes)?,
                 Ok(Ok(None)) => match self.frames.finish() {
-                    Err(error @ FrameError::Truncated) => {
+                    Err(error @ OllamaStreamError::Truncated) => {
                         return Err(self.connection_error(error.to_string()));
                     }
                     ended => ended?,
@@ -130,7 +130,7 @@ pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
     let mut body = match request.form {
         // Built by hand: the messages of ollama-rs 0.3 cannot name the tool call that a result belongs to.
         InferenceRequestKind::Chat => {
-            let calls = || request.history.iter().flat_map(ChatTurn::calls);
+            let calls = || request.history.iter().flat_map(ChatMessage::tool_calls);
             let name_of = |id: &str| calls().find(|call| call.id == id).map(|call| &call.name);
             let messages = request.messages().map(|said| {
                 let mut message = json!({ "role": said.role.as_str(), "content": said.text });
@@ -182,9 +182,9 @@ pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
         body["tools"] = tools.tools.iter().map(tool_json).collect();
     }
     match request.format.as_deref() {
-        Some(AnswerFormat::JsonObject) => body["format"] = "json".into(),
-        Some(AnswerFormat::JsonSchema(schema)) => body["format"] = schema.clone(),
-        Some(AnswerFormat::Grammar(_)) | None => {}
+        Some(StructuredOutputFormat::JsonObject) => body["format"] = "json".into(),
+        Some(StructuredOutputFormat::JsonSchema(schema)) => body["format"] = schema.clone(),
+        Some(StructuredOutputFormat::Grammar(_)) | None => {}
     }
     body["stream"] = true.into();
     // Otherwise the server silently drops the start of a prompt that exceeds its context.

@@ -33,7 +33,7 @@ pub enum OllamaFrame {
 
 /// Error reading an Ollama response stream.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum FrameError {
+pub enum OllamaStreamError {
     /// The server reported an error in the stream.
     #[error("{0}")]
     Reported(String),
@@ -55,7 +55,7 @@ pub enum FrameError {
 
 /// Incremental parser from response bytes to frames.
 #[derive(Debug, Default)]
-pub struct FrameParser {
+pub struct OllamaFrameParser {
     lines: NdjsonParser,
     text_bytes: usize,
     /// Frames parsed from the current line but not returned yet, in reverse order.
@@ -110,28 +110,28 @@ impl From<OllamaToolCall> for ToolCall {
     }
 }
 
-impl FrameParser {
+impl OllamaFrameParser {
     /// Buffers a chunk of the response body.
     ///
     /// # Errors
-    /// [`FrameError::TooLong`] if a line exceeds the size limit.
-    pub fn push(&mut self, chunk: &[u8]) -> Result<(), FrameError> {
+    /// [`OllamaStreamError::TooLong`] if a line exceeds the size limit.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), OllamaStreamError> {
         self.lines.push(chunk)
     }
 
     /// Signals the end of input, so that the remaining bytes are parsed as the last line.
     ///
     /// # Errors
-    /// [`FrameError::Truncated`] if no bytes remain, meaning that the final frame never arrived.
-    pub fn finish(&mut self) -> Result<(), FrameError> {
-        if self.lines.finish()? { Ok(()) } else { Err(FrameError::Truncated) }
+    /// [`OllamaStreamError::Truncated`] if no bytes remain, meaning that the final frame never arrived.
+    pub fn finish(&mut self) -> Result<(), OllamaStreamError> {
+        if self.lines.finish()? { Ok(()) } else { Err(OllamaStreamError::Truncated) }
     }
 
     /// Returns the next frame, or `None` if no complete line is buffered.
     ///
     /// # Errors
     /// If the line is invalid or reports an error, or the accumulated text exceeds the size limit.
-    pub fn next_frame(&mut self) -> Result<Option<OllamaFrame>, FrameError> {
+    pub fn next_frame(&mut self) -> Result<Option<OllamaFrame>, OllamaStreamError> {
         if let Some(frame) = self.pending.pop() {
             return Ok(Some(frame));
         }
@@ -139,9 +139,9 @@ impl FrameParser {
         line.map(|line| self.parse_line(line)).transpose()
     }
 
-    fn parse_line(&mut self, line: OllamaStreamLine) -> Result<OllamaFrame, FrameError> {
+    fn parse_line(&mut self, line: OllamaStreamLine) -> Result<OllamaFrame, OllamaStreamError> {
         if let Some(error) = line.error {
-            return Err(FrameError::Reported(error));
+            return Err(OllamaStreamError::Reported(error));
         }
         self.model = line.model.or(self.model.take());
         let mut text = line.message.content.unwrap_or_default();
@@ -152,7 +152,7 @@ impl FrameParser {
         let thought = line.message.thinking.unwrap_or_default();
         self.text_bytes += text.len() + thought.len();
         if self.text_bytes > TEXT_BYTES_MAX {
-            return Err(FrameError::TooLong { what: "answer", bytes_max: TEXT_BYTES_MAX });
+            return Err(OllamaStreamError::TooLong { what: "answer", bytes_max: TEXT_BYTES_MAX });
         }
         if line.done {
             self.pending.push(OllamaFrame::End {
@@ -209,7 +209,7 @@ mod tests {
         vec![text("na\u{ef}ve "), text("\u{1f600}"), thought, text("!"), end]
     }
 
-    fn read(frames: &mut FrameParser) -> Result<Vec<OllamaFrame>, FrameError> {
+    fn read(frames: &mut OllamaFrameParser) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
         let mut read = Vec::new();
         while let Some(frame) = frames.next_frame()? {
             read.push(frame);
@@ -217,8 +217,8 @@ mod tests {
         Ok(read)
     }
 
-    fn one(line: &str) -> Result<Vec<OllamaFrame>, FrameError> {
-        let mut frames = FrameParser::default();
+    fn one(line: &str) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
+        let mut frames = OllamaFrameParser::default();
         frames.push(line.as_bytes())?;
         read(&mut frames)
     }
@@ -229,7 +229,7 @@ mod tests {
             mut cuts in proptest::collection::vec(0..STREAM.len(), 0..12),
         ) {
             cuts.sort_unstable();
-            let mut frames = FrameParser::default();
+            let mut frames = OllamaFrameParser::default();
             let mut seen = Vec::new();
             let mut from = 0;
             for to in cuts.into_iter().chain([STREAM.len()]) {
@@ -238,14 +238,14 @@ mod tests {
                 from = to;
             }
             prop_assert_eq!(seen, whole());
-            prop_assert_eq!(frames.finish(), Err(FrameError::Truncated));
+            prop_assert_eq!(frames.finish(), Err(OllamaStreamError::Truncated));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(
             chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..64), 0..8),
         ) {
-            let mut frames = FrameParser::default();
+            let mut frames = OllamaFrameParser::default();
             for chunk in chunks {
                 if frames.push(&chunk).is_err() || read(&mut frames).is_err() {
                     break;
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn a_last_line_needs_no_newline() {
-        let mut frames = FrameParser::default();
+        let mut frames = OllamaFrameParser::default();
         frames.push(STREAM.trim_end().as_bytes()).unwrap();
         assert_eq!(read(&mut frames).unwrap(), &whole()[..3]);
         frames.finish().unwrap();
@@ -284,17 +284,17 @@ mod tests {
     #[test]
     fn an_error_inside_the_stream_is_an_error() {
         let said = one("{\"message\":{\"content\":\"a\"}}\n{\"error\":\"out of memory\"}\n");
-        assert_eq!(said, Err(FrameError::Reported("out of memory".into())));
+        assert_eq!(said, Err(OllamaStreamError::Reported("out of memory".into())));
     }
 
     #[test]
     fn an_invalid_frame_is_an_error_and_not_skipped() {
         for line in ["<html>\n", "{\"message\":\n", "[]\n", "\"\u{e9}\"\n", "{\"done\":1}\n"] {
-            assert!(matches!(one(line), Err(FrameError::Invalid(_))), "{line}");
+            assert!(matches!(one(line), Err(OllamaStreamError::Invalid(_))), "{line}");
         }
-        let mut frames = FrameParser::default();
+        let mut frames = OllamaFrameParser::default();
         frames.push(b"{\"message\":{\"content\":\"\xff\"}}\n").unwrap();
-        assert!(matches!(frames.next_frame(), Err(FrameError::Invalid(_))));
+        assert!(matches!(frames.next_frame(), Err(OllamaStreamError::Invalid(_))));
     }
 
     #[test]
@@ -306,7 +306,7 @@ mod tests {
     #[test]
     fn texts_are_bounded() {
         let line = format!("{{\"message\":{{\"content\":\"{}\"}}}}\n", "x".repeat(100_000));
-        let mut frames = FrameParser::default();
+        let mut frames = OllamaFrameParser::default();
         let is_over = (0..6).any(|_| {
             frames.push(line.as_bytes()).unwrap();
             read(&mut frames).is_err()

@@ -2,7 +2,7 @@
 
 use serde::de::DeserializeOwned;
 
-use crate::ollama::frames::FrameError;
+use crate::ollama::frames::OllamaStreamError;
 
 /// Maximum line length, in bytes. A line holds one token's text, or the final statistics.
 const LINE_BYTES_MAX: usize = 256 * 1024;
@@ -18,20 +18,20 @@ pub(super) struct NdjsonParser {
 
 impl NdjsonParser {
     /// Buffers a chunk. Fails if a line exceeds the size limit.
-    pub(super) fn push(&mut self, chunk: &[u8]) -> Result<(), FrameError> {
+    pub(super) fn push(&mut self, chunk: &[u8]) -> Result<(), OllamaStreamError> {
         self.buffer.drain(..self.consumed);
         self.consumed = 0;
         self.buffer.extend_from_slice(chunk);
         let is_over =
             self.buffer.len() > LINE_BYTES_MAX && !self.buffer[..LINE_BYTES_MAX].contains(&b'\n');
         if is_over {
-            return Err(FrameError::TooLong { what: "line", bytes_max: LINE_BYTES_MAX });
+            return Err(OllamaStreamError::TooLong { what: "line", bytes_max: LINE_BYTES_MAX });
         }
         Ok(())
     }
 
     /// Signals the end of input. Returns whether a last line remains, which needs no trailing newline.
-    pub(super) fn finish(&mut self) -> Result<bool, FrameError> {
+    pub(super) fn finish(&mut self) -> Result<bool, OllamaStreamError> {
         if self.buffer[self.consumed..].iter().all(u8::is_ascii_whitespace) {
             return Ok(false);
         }
@@ -39,7 +39,9 @@ impl NdjsonParser {
     }
 
     /// Deserializes the next non-blank line, or returns `None` if no complete line is buffered.
-    pub(super) fn parse_next_line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, FrameError> {
+    pub(super) fn parse_next_line<T: DeserializeOwned>(
+        &mut self,
+    ) -> Result<Option<T>, OllamaStreamError> {
         loop {
             let rest = &self.buffer[self.consumed..];
             let Some(end) = rest.iter().position(|byte| *byte == b'\n') else { return Ok(None) };
@@ -47,7 +49,9 @@ impl NdjsonParser {
             self.consumed += end + 1;
             if !line.is_empty() {
                 let line = serde_json::from_slice(line);
-                return line.map(Some).map_err(|error| FrameError::Invalid(error.to_string()));
+                return line
+                    .map(Some)
+                    .map_err(|error| OllamaStreamError::Invalid(error.to_string()));
             }
         }
     }

@@ -6,13 +6,13 @@ use serde::Deserialize;
 use serde_json::json;
 
 use crate::ollama::OllamaServer;
-use crate::ollama::frames::FrameError;
+use crate::ollama::frames::OllamaStreamError;
 use crate::ollama::lines::NdjsonParser;
 use crate::upstream::{ServerTimeouts, error_from_response, root_cause_message, sanitize_message};
 
 /// Progress event of a pull on an Ollama server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OllamaProgress {
+pub enum OllamaPullEvent {
     /// Status text from the server, such as `pulling manifest`.
     Step(String),
     /// Download progress of one layer.
@@ -68,26 +68,26 @@ impl OllamaServer {
 }
 
 impl OllamaPull {
-    /// Returns the next progress event, or `None` after [`OllamaProgress::Done`].
+    /// Returns the next progress event, or `None` after [`OllamaPullEvent::Done`].
     ///
     /// # Errors
     /// If the connection breaks, the server reports an error or sends nothing for [`ServerTimeouts::first_token`] (long
     /// enough for it to verify the download), or the stream ends without `success`.
-    pub async fn next(&mut self) -> Result<Option<OllamaProgress>, ServerError> {
+    pub async fn next(&mut self) -> Result<Option<OllamaPullEvent>, ServerError> {
         if self.is_done {
             return Ok(None);
         }
         loop {
             if let Some(line) = self.lines.parse_next_line()? {
                 let progress = parse_progress(line)?;
-                self.is_done = progress == OllamaProgress::Done;
+                self.is_done = progress == OllamaPullEvent::Done;
                 return Ok(Some(progress));
             }
             let wait = self.timeouts.first_token;
             match tokio::time::timeout(wait, self.response.chunk()).await {
                 Ok(Ok(Some(bytes))) => self.lines.push(&bytes)?,
                 Ok(Ok(None)) if self.lines.finish()? => {}
-                Ok(Ok(None)) => return Err(FrameError::Truncated.into()),
+                Ok(Ok(None)) => return Err(OllamaStreamError::Truncated.into()),
                 Ok(Err(error)) => return Err(ServerError::Unreadable(root_cause_message(&error))),
                 Err(_) => return Err(ServerError::Stalled(wait)),
             }
@@ -95,19 +95,19 @@ impl OllamaPull {
     }
 }
 
-fn parse_progress(line: PullProgressLine) -> Result<OllamaProgress, FrameError> {
+fn parse_progress(line: PullProgressLine) -> Result<OllamaPullEvent, OllamaStreamError> {
     if let Some(error) = line.error {
-        return Err(FrameError::Reported(error));
+        return Err(OllamaStreamError::Reported(error));
     }
     match (line.status, line.digest, line.total) {
-        (Some(status), ..) if status == "success" => Ok(OllamaProgress::Done),
-        (_, Some(digest), Some(bytes)) => Ok(OllamaProgress::File {
+        (Some(status), ..) if status == "success" => Ok(OllamaPullEvent::Done),
+        (_, Some(digest), Some(bytes)) => Ok(OllamaPullEvent::File {
             digest: sanitize_message(&digest),
             done_bytes: line.completed.min(bytes),
             bytes,
         }),
-        (Some(status), ..) => Ok(OllamaProgress::Step(sanitize_message(&status))),
-        (None, ..) => Err(FrameError::Invalid("missing `status`".to_owned())),
+        (Some(status), ..) => Ok(OllamaPullEvent::Step(sanitize_message(&status))),
+        (None, ..) => Err(OllamaStreamError::Invalid("missing `status`".to_owned())),
     }
 }
 
@@ -115,24 +115,27 @@ fn parse_progress(line: PullProgressLine) -> Result<OllamaProgress, FrameError> 
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<OllamaProgress, FrameError> {
+    fn read(text: &str) -> Result<OllamaPullEvent, OllamaStreamError> {
         parse_progress(serde_json::from_str(text).unwrap())
     }
 
     #[test]
     fn a_line_says_how_far_it_is() {
         let file =
-            |done_bytes| OllamaProgress::File { digest: "sha256:ab".into(), done_bytes, bytes: 9 };
+            |done_bytes| OllamaPullEvent::File { digest: "sha256:ab".into(), done_bytes, bytes: 9 };
         for (line, expected) in [
-            (r#"{"status":"pulling manifest"}"#, OllamaProgress::Step("pulling manifest".into())),
+            (r#"{"status":"pulling manifest"}"#, OllamaPullEvent::Step("pulling manifest".into())),
             (r#"{"status":"pulling ab","digest":"sha256:ab","total":9}"#, file(0)),
             (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":5}"#, file(5)),
             (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":99}"#, file(9)),
-            (r#"{"status":"success"}"#, OllamaProgress::Done),
+            (r#"{"status":"success"}"#, OllamaPullEvent::Done),
         ] {
             assert_eq!(read(line), Ok(expected), "{line}");
         }
-        assert_eq!(read(r#"{"error":"no space"}"#), Err(FrameError::Reported("no space".into())));
-        assert!(matches!(read("{}"), Err(FrameError::Invalid(_))));
+        assert_eq!(
+            read(r#"{"error":"no space"}"#),
+            Err(OllamaStreamError::Reported("no space".into()))
+        );
+        assert!(matches!(read("{}"), Err(OllamaStreamError::Invalid(_))));
     }
 }

@@ -6,7 +6,7 @@ use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, Serve
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::logprobs::TokenLogprobs;
-use bizra_domain::inference::tools::{AnswerFormat, Tool, ToolCall};
+use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_domain::text_stream::StopStringDecoder;
@@ -200,7 +200,7 @@ impl OpenAiEventStream {
         }
         self.logprobs.extend(delta.logprobs);
         let has_token = !delta.text.is_empty();
-        let text = strip_prefill(&mut self.expected.prefill, delta.text);
+        let text = strip_echoed_prefill(&mut self.expected.prefill, delta.text);
         let text = self.text_before_stop_string(text);
         if self.is_stopped && text.is_empty() {
             return Ok(Some(self.finish_at_stop_sequence()));
@@ -271,7 +271,7 @@ impl OpenAiEventStream {
             .chain(ToolCall::parse_constrained_output(&self.tool_call_text));
         let logprobs = std::mem::take(&mut self.logprobs);
         let stop_sequence = self.stop_sequence.take();
-        let end = build_answer_end(finish_reason, self.usage, calls.collect());
+        let end = end_event_from_usage_and_calls(finish_reason, self.usage, calls.collect());
         let (token_texts, model) = (std::mem::take(&mut self.token_texts), self.model.take());
         GenerationEvent::End(GenerationEndEvent {
             logprobs,
@@ -290,7 +290,7 @@ impl OpenAiEventStream {
     }
 }
 
-fn build_answer_end(
+fn end_event_from_usage_and_calls(
     finish_reason: FinishReason,
     usage: ChunkUsage,
     calls: Vec<ToolCall>,
@@ -310,7 +310,7 @@ fn answer_too_long_error() -> ServerError {
 const AMBIGUOUS_PREFILL_BYTES_MAX: usize = 4;
 
 /// Removes the assistant prefill `prefill` from the first non-empty `text` if the server echoed it, and clears `prefill`.
-fn strip_prefill(prefill: &mut String, text: String) -> String {
+fn strip_echoed_prefill(prefill: &mut String, text: String) -> String {
     if text.is_empty() || prefill.is_empty() {
         return text;
     }
@@ -344,7 +344,7 @@ pub(super) async fn read_complete_response(
             calls.extend(ToolCall::parse_constrained_output(&delta.text));
             (String::new(), Vec::new())
         }
-        false => (strip_prefill(&mut options.prefill, delta.text), delta.logprobs),
+        false => (strip_echoed_prefill(&mut options.prefill, delta.text), delta.logprobs),
     };
     let mut stops = StopStringDecoder::new(&options.stop);
     let (before, rest) = (stops.push(text.as_bytes()), stops.finish());
@@ -352,7 +352,7 @@ pub(super) async fn read_complete_response(
         finish_reason = FinishReason::Stop;
     }
     let text = before.text + &rest.text;
-    let end = build_answer_end(finish_reason, delta.usage.unwrap_or_default(), calls);
+    let end = end_event_from_usage_and_calls(finish_reason, delta.usage.unwrap_or_default(), calls);
     let end = GenerationEndEvent {
         logprobs,
         stop_sequence: rest.stopped_by.or(delta.stop_sequence),
@@ -466,7 +466,7 @@ pub(super) fn message_json(chat_message: ChatMessageRef<'_>, is_llama_cpp: bool)
 
 /// Adds the reasoning of the partial answer being resumed to the last message. llama.cpp continues that reasoning
 /// unless answer text follows.
-pub(crate) fn prefill_reasoning(request: &InferenceRequest, body: &mut Map<String, Value>) {
+pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<String, Value>) {
     let last = body.get_mut("messages").and_then(Value::as_array_mut).and_then(|it| it.last_mut());
     if let (Some(last), Some(prefix)) =
         (last, request.prefix.as_ref().filter(|it| !it.thoughts.is_empty()))
@@ -476,7 +476,7 @@ pub(crate) fn prefill_reasoning(request: &InferenceRequest, body: &mut Map<Strin
 }
 
 /// Sets llama.cpp's sampler chain to that of the built-in engine, and the penalties that `body` lacks to neutral.
-pub(super) fn pin_llama_samplers(body: &mut Map<String, Value>) {
+pub(super) fn set_fixed_sampler_chain(body: &mut Map<String, Value>) {
     for (name, value) in [
         ("samplers", json!(["penalties", "top_k", "top_p", "min_p", "temperature"])),
         ("mirostat", json!(0)),
@@ -573,11 +573,13 @@ pub(crate) fn request_body(
     }
     match request.format.as_deref() {
         None => {}
-        Some(AnswerFormat::Grammar(grammar)) => _ = set("grammar", grammar.as_str().into()),
+        Some(StructuredOutputFormat::Grammar(grammar)) => {
+            _ = set("grammar", grammar.as_str().into())
+        }
         Some(format) => {
             let any = json!({ "type": "object" });
             let (response_format, schema) = match format {
-                AnswerFormat::JsonSchema(schema) => (
+                StructuredOutputFormat::JsonSchema(schema) => (
                     json!({
                         "type": "json_schema",
                         "json_schema": { "name": "answer", "schema": schema },

@@ -11,7 +11,7 @@ export!(Agent);
 struct Agent;
 
 /// Model answers collected so far, one per node; `None` if that node failed, with the reason in the agent's log.
-type Answers = Vec<Option<String>>;
+type AnswersPerNode = Vec<Option<String>>;
 
 impl Guest for Agent {
     fn handle(event: Event) -> Result<Next, String> {
@@ -23,7 +23,7 @@ impl Guest for Agent {
         let (places, question) =
             input.split_once(' ').ok_or("invalid input: expected NODE,NODE PROMPT")?;
         let places: Vec<&str> = places.split(',').collect();
-        let mut answers: Answers = serde_json::from_str(&answers).unwrap_or_default();
+        let mut answers: AnswersPerNode = serde_json::from_str(&answers).unwrap_or_default();
         match event {
             Event::Start(_) => {}
             Event::Arrived(_) => answers.push(model::generate(question, 100).map_err(|reason| storage::log(&reason)).ok()),
@@ -33,12 +33,12 @@ impl Guest for Agent {
         storage::set("answers", Some(&json!(answers).to_string()));
         Ok(match places.get(answers.len()) {
             Some(place) => Next::Go(place.to_string()),
-            None => Next::Done(report(&places, &answers)),
+            None => Next::Done(format_answer_comparison(&places, &answers)),
         })
     }
 }
 
-fn report(places: &[&str], answers: &Answers) -> String {
+fn format_answer_comparison(places: &[&str], answers: &AnswersPerNode) -> String {
     let (mut report, mut before) = (String::new(), Vec::new());
     for (place, answer) in places.iter().zip(answers) {
         match answer {

@@ -20,7 +20,7 @@ impl Guest for Agent {
                 storage::set("folder", Some(folder));
                 Ok(Next::Go(place.to_owned()))
             }
-            Event::Arrived(_) | Event::Timer => next_file(),
+            Event::Arrived(_) | Event::Timer => summarise_next_file(),
             Event::TripFailed(reason) => Err(reason),
             _ => Ok(Next::Reply(storage::get("summary").unwrap_or_default())),
         }
@@ -28,7 +28,7 @@ impl Guest for Agent {
 }
 
 /// Summarises the next file of the directory. Each event handles one file, so a restart repeats at most one.
-fn next_file() -> Result<Next, String> {
+fn summarise_next_file() -> Result<Next, String> {
     let [folder, last, mut summary] =
         ["folder", "last", "summary"].map(|key| storage::get(key).unwrap_or_default());
     let mut left = files::paths(&folder)?;

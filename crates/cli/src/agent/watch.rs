@@ -34,7 +34,7 @@ fn poll_feed() -> Result<usize, String> {
     let feed = Document::parse(&text).map_err(|error| error.to_string())?;
     let (mut hashes, mut new) = (String::new(), 0);
     for entry in feed.descendants().filter(|it| matches!(it.tag_name().name(), "item" | "entry")) {
-        let line = format!("{} {}", field(entry, "title"), field(entry, "link"));
+        let line = format!("{} {}", feed_entry_field(entry, "title"), feed_entry_field(entry, "link"));
         let hash = format!("{:016x} ", BuildHasherDefault::<DefaultHasher>::new().hash_one(&line));
         if !seen.contains(&hash) {
             if let Err(reason) = patterns::learn(&line) {
@@ -50,7 +50,7 @@ fn poll_feed() -> Result<usize, String> {
     Ok(new)
 }
 
-fn field<'a>(entry: Node<'a, '_>, name: &str) -> &'a str {
+fn feed_entry_field<'a>(entry: Node<'a, '_>, name: &str) -> &'a str {
     let field = entry.children().find(|it| it.tag_name().name() == name);
     field.and_then(|it| it.attribute("href").or(it.text())).unwrap_or_default().trim()
 }

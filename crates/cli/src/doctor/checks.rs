@@ -195,7 +195,7 @@ fn check_data_directory(dir: &Path) -> DoctorFinding {
 
 fn check_disk_space(dir: &Path, free_bytes_min: u64) -> DoctorFinding {
     let check = "disk";
-    let Some(free) = machine::free_bytes(dir) else {
+    let Some(free) = machine::available_disk_bytes(dir) else {
         return DoctorFinding::warn(check, "free space unknown", None);
     };
     let text = format!("{} free", format_bytes(free));

@@ -9,12 +9,12 @@ use bizra_backends::models::load_catalogue;
 use bizra_domain::embedding::Embed;
 use bizra_domain::hardware::{
     LargestRunnableModel, LimitingResource, MODEL_SIZES, MachineResources,
-    estimate_4bit_model_bytes, estimate_model_memory_bytes, fits_in_memory, largest_runnable_model,
-    memory_needed_for_file,
+    estimate_4bit_model_bytes, estimate_memory_from_file_size, estimate_model_memory_bytes,
+    fits_in_memory, largest_runnable_model,
 };
 use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_engine::demo::DEMO;
-use bizra_engine::embedding::ModelEmbedder;
+use bizra_engine::embedding::InProcessBertEmbedder;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::ModelSource;
 use bizra_os::program::find_executable;
@@ -91,7 +91,7 @@ fn check_model_file(path: &Path, key: &str, machine: &MachineResources) -> Docto
             return DoctorFinding::fail(check, format!("{shown}: {error}"), remedy);
         }
     };
-    let needed = memory_needed_for_file(size);
+    let needed = estimate_memory_from_file_size(size);
     let text = format!(
         "{shown} is {} and needs up to {} of memory",
         format_bytes(size),
@@ -123,7 +123,7 @@ pub(super) async fn check_embedding_model(config: &bizra_config::EmbeddingConfig
     };
     let remedy =
         "put an embedding model in that directory, or leave embedding.model empty".to_owned();
-    match tokio::task::spawn_blocking(move || ModelEmbedder::load(&folder)).await {
+    match tokio::task::spawn_blocking(move || InProcessBertEmbedder::load(&folder)).await {
         Ok(Ok(embedder)) => DoctorFinding::ok(check, embedder.id().to_string()),
         Ok(Err(error)) => DoctorFinding::fail(check, error.to_string(), remedy),
         Err(error) => DoctorFinding::fail(check, error.to_string(), remedy),
@@ -175,7 +175,7 @@ pub(super) fn recommend_model(
         .and_then(|it| it.weights)
         .map_or(0, estimate_4bit_model_bytes);
     let catalogue = load_catalogue(config.inference.models.catalogue.as_deref()).ok()?;
-    let entry = catalogue.recommend(on_gpu.max(on_cpu.min(memory.ram_bytes)))?;
+    let entry = catalogue.recommend_for_size_limit(on_gpu.max(on_cpu.min(memory.ram_bytes)))?;
     let has_unknown_gpu = on_gpu == 0 && machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
     let more = if has_unknown_gpu {
         "; after bizra engine install the GPU's memory counts too"

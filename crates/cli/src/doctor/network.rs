@@ -9,7 +9,7 @@ use crate::show::format_json_for_terminal;
 const CLOCK_SKEW_MS_MAX: u64 = bizra_proof::envelope::verify::FUTURE_MS_MAX.unsigned_abs();
 
 /// Derives the network check results from the response of `GET /federation/status`.
-pub(super) fn diagnose(status: &Value) -> Vec<DoctorFinding> {
+pub(super) fn diagnose_federation_network(status: &Value) -> Vec<DoctorFinding> {
     if status["mode"] == "solo" {
         let remedy = "bizra invite prints the command to run on the other machine".to_owned();
         return vec![DoctorFinding::warn("network", "this node is not in a federation", remedy)];
@@ -95,13 +95,16 @@ mod tests {
 
     #[test]
     fn each_cause_has_a_remedy() {
-        assert_eq!(diagnose(&json!({ "mode": "solo" }))[0].state, Severity::Warn);
+        assert_eq!(
+            diagnose_federation_network(&json!({ "mode": "solo" }))[0].state,
+            Severity::Warn
+        );
         let found = |peer: Value| {
             let status = json!({
                 "mode": "federated", "connected": true, "listen_addrs": ["/ip4/192.0.2.1/tcp/7946"],
                 "peer_list": [peer],
             });
-            let found = diagnose(&status).remove(1);
+            let found = diagnose_federation_network(&status).remove(1);
             (found.state, found.remedy.unwrap_or_default())
         };
         let version = concat!("bizra-omega/", env!("CARGO_PKG_VERSION"));
@@ -136,7 +139,7 @@ mod tests {
         let status = json!({ "mode": "federated", "nearby": [
             { "peer_id": "a", "member": "desktop" }, { "peer_id": "b", "member": null },
         ] });
-        let text = &diagnose(&status)[1].text;
+        let text = &diagnose_federation_network(&status)[1].text;
         assert_eq!(text, "in this local network: desktop, 1 of other federations or programs");
     }
 }

@@ -25,7 +25,7 @@ enum ServerProbeStatus {
 }
 
 /// Lists the models of all configured servers concurrently, as a node does.
-pub(super) async fn probe_all(config: &InferenceConfig) -> Vec<ProbedModelServer> {
+pub(super) async fn probe_model_servers(config: &InferenceConfig) -> Vec<ProbedModelServer> {
     let look = async |configured: ConfiguredServer| {
         let sight = match configured.client() {
             Err(error) => ServerProbeStatus::Misconfigured(error),
@@ -40,19 +40,19 @@ pub(super) async fn probe_all(config: &InferenceConfig) -> Vec<ProbedModelServer
 }
 
 /// Whether a server of the local tier is reachable and has at least one model.
-pub(super) fn has_local_models(servers: &[ProbedModelServer]) -> bool {
+pub(super) fn has_local_tier_models(servers: &[ProbedModelServer]) -> bool {
     servers.iter().any(|server| {
-        server.is_local() && matches!(server.status, ServerProbeStatus::Reachable(1..))
+        server.is_local_tier() && matches!(server.status, ServerProbeStatus::Reachable(1..))
     })
 }
 
 impl ProbedModelServer {
-    fn is_local(&self) -> bool {
+    fn is_local_tier(&self) -> bool {
         self.configured.config.tier == ServerTier::Local
     }
 
     pub(super) fn to_finding(&self) -> DoctorFinding {
-        let check = if self.is_local() { "tier local" } else { "tier pool" };
+        let check = if self.is_local_tier() { "tier local" } else { "tier pool" };
         let ConfiguredServer { kind, name, section, config } = &self.configured;
         // The unnamed server is the default one, which needs no configuration.
         let is_first = config.name.is_empty();
@@ -133,11 +133,11 @@ mod tests {
             let (url, served) = server(body);
             let mut config = InferenceConfig::default();
             config.ollama.url.clone_from(&url);
-            let servers = probe_all(&config).await;
+            let servers = probe_model_servers(&config).await;
             let finding = servers[0].to_finding();
             assert!(finding.text.starts_with(&expected.replace("URL", &url)), "{finding:?}");
             assert_eq!(finding.state, Severity::Warn);
-            assert!(!has_local_models(&servers));
+            assert!(!has_local_tier_models(&servers));
             if let Some(served) = served {
                 served.join().unwrap();
             }
@@ -157,16 +157,16 @@ mod tests {
         config.ollama.url.clone_from(&absent);
         config.openai = vec![
             ModelServerConfig {
-                api_key: bizra_config::ApiKey::new("sesame"),
+                api_key: bizra_config::ModelServerApiKey::new("sesame"),
                 ..other("one", &url)
             },
             ModelServerConfig { tier: ServerTier::Pool, ..other("two", &absent) },
             ModelServerConfig { api_key_file: Some("/absent.key".into()), ..other("three", &url) },
         ];
-        let servers = probe_all(&config).await;
+        let servers = probe_model_servers(&config).await;
         let told: Vec<_> = servers.iter().map(|server| server.to_finding()).collect();
         assert!(served.unwrap().join().unwrap().contains("Bearer sesame"));
-        assert!(has_local_models(&servers));
+        assert!(has_local_tier_models(&servers));
         let states: Vec<_> = told.iter().map(|it| (it.check, it.state)).collect();
         let [local, pool] = ["tier local", "tier pool"];
         let expected = [

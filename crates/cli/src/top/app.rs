@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::top::chat::{ChatSubmission, ChatTabState};
-use crate::top::feed::{FeedUpdate, PolledApiResource};
+use crate::top::feed::{NodeUpdate, PolledApiResource};
 use crate::top::input::LineInput;
 use crate::top::tree::{ActorTreeNode, ActorTreeView};
 
@@ -122,10 +122,10 @@ impl Dashboard {
     }
 
     /// Applies an update from the node.
-    pub(super) fn apply_feed_update(&mut self, update: FeedUpdate) {
+    pub(super) fn apply_node_update(&mut self, update: NodeUpdate) {
         match update {
-            FeedUpdate::Connected(url) => self.url = url,
-            FeedUpdate::Event(event) => {
+            NodeUpdate::Connected(url) => self.url = url,
+            NodeUpdate::Event(event) => {
                 self.events.push_front(event);
                 self.events.truncate(EVENTS_MAX);
                 // Keep the view in place if the user has scrolled up.
@@ -133,7 +133,7 @@ impl Dashboard {
                     self.log_scroll += 1;
                 }
             }
-            FeedUpdate::Disconnected(error) => {
+            NodeUpdate::Disconnected(error) => {
                 if is_auth_error(&error) && self.dialog.is_none() && self.connection_error.is_none()
                 {
                     self.ask_for_token(&error, None);
@@ -141,7 +141,7 @@ impl Dashboard {
                 self.connection_error = Some(error.to_text());
                 self.record_latency(None);
             }
-            FeedUpdate::Polled(subject, answer, time) => {
+            NodeUpdate::Polled(subject, answer, time) => {
                 self.connection_error = None;
                 match subject {
                     PolledApiResource::Health => self.update_health(answer, time),
@@ -183,7 +183,11 @@ impl Dashboard {
     }
 
     /// Shows the result of a fault injection, or prompts for the token if that was rejected.
-    pub(super) fn apply_fault_outcome(&mut self, actor: String, outcome: Result<Value, CliError>) {
+    pub(super) fn show_fault_injection_outcome(
+        &mut self,
+        actor: String,
+        outcome: Result<Value, CliError>,
+    ) {
         match outcome {
             Ok(_) => self.notice = format!("injected a fault into {actor}"),
             Err(error) if is_auth_error(&error) => self.ask_for_token(&error, Some(actor)),
@@ -246,7 +250,7 @@ impl Dashboard {
             KeyCode::Char(digit @ '1'..='5') => {
                 self.view = DashboardTab::default().advance_by(digit as usize - '1' as usize);
             }
-            code if self.view == DashboardTab::Log => scroll(&mut self.log_scroll, code),
+            code if self.view == DashboardTab::Log => apply_scroll_key(&mut self.log_scroll, code),
             _ => {}
         }
         None
@@ -359,7 +363,7 @@ impl Dashboard {
                 self.chat.messages.clear();
             }
             KeyCode::PageUp | KeyCode::PageDown | KeyCode::Up | KeyCode::Down => {
-                scroll(&mut self.chat_scroll, key.code);
+                apply_scroll_key(&mut self.chat_scroll, key.code);
             }
             _ => self.draft.handle_key(key),
         }
@@ -386,7 +390,7 @@ impl Dashboard {
 }
 
 /// Applies a navigation key to a scroll offset, measured in lines from the bottom.
-fn scroll(from_end: &mut usize, code: KeyCode) {
+fn apply_scroll_key(from_end: &mut usize, code: KeyCode) {
     *from_end = match code {
         KeyCode::Up | KeyCode::Char('k') => *from_end + 1,
         KeyCode::Down | KeyCode::Char('j') => from_end.saturating_sub(1),

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::Sender;
 
 use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::run::{CONTEXT_LENGTH_EXCEEDED, drop_oldest_turn};
+use crate::run::{CONTEXT_LENGTH_EXCEEDED, drop_oldest_message_pair};
 use crate::show;
 
 /// Maximum messages in the history; the oldest are dropped first.
@@ -73,8 +73,8 @@ impl ChatTabState {
         self.messages.push(ChatEntry { is_user: true, text, status: ChatAnswerStatus::Pending });
         let is_whole = |at: usize| match self.messages.get(at + 1) {
             // Omit failed turns: a rejected message would get the next request rejected too.
-            Some(answer) if self.messages[at].is_user => is_usable_answer(answer),
-            _ => self.messages[at].is_user || is_usable_answer(&self.messages[at]),
+            Some(answer) if self.messages[at].is_user => is_nonempty_and_not_failed(answer),
+            _ => self.messages[at].is_user || is_nonempty_and_not_failed(&self.messages[at]),
         };
         let messages = (0..self.messages.len()).filter(|at| is_whole(*at)).map(|at| {
             let ChatEntry { is_user: is_question, text, .. } = &self.messages[at];
@@ -99,7 +99,7 @@ impl ChatTabState {
         }
     }
 
-    pub(super) fn apply_reply_event(&mut self, ChatStreamEvent(number, part): ChatStreamEvent) {
+    pub(super) fn apply_stream_event(&mut self, ChatStreamEvent(number, part): ChatStreamEvent) {
         if number != self.number || !self.is_streaming() {
             return;
         }
@@ -121,7 +121,7 @@ impl ChatTabState {
     }
 }
 
-fn is_usable_answer(answer: &ChatEntry) -> bool {
+fn is_nonempty_and_not_failed(answer: &ChatEntry) -> bool {
     !answer.text.is_empty() && !matches!(answer.status, ChatAnswerStatus::Failed(_))
 }
 
@@ -155,11 +155,13 @@ pub(super) async fn stream_chat_answer(
 ) {
     let ChatSubmission { number, model, mut messages } = submission;
     let ended = loop {
-        let streamed =
-            async { stream_reply(&target.client()?, &model, &messages, number, &events).await };
+        let streamed = async {
+            stream_chat_attempt(&target.client()?, &model, &messages, number, &events).await
+        };
         match streamed.await {
             Err(error)
-                if error.code() == CONTEXT_LENGTH_EXCEEDED && drop_oldest_turn(&mut messages) => {}
+                if error.code() == CONTEXT_LENGTH_EXCEEDED
+                    && drop_oldest_message_pair(&mut messages) => {}
             ended => break ended,
         }
     };
@@ -167,7 +169,7 @@ pub(super) async fn stream_chat_answer(
     let _ = events.send(ChatStreamEvent(number, part)).await;
 }
 
-async fn stream_reply(
+async fn stream_chat_attempt(
     client: &NodeClient,
     model: &str,
     messages: &[Value],
@@ -192,7 +194,7 @@ async fn stream_reply(
 
 /// Wraps text to `width` columns, at word boundaries where possible, and escapes terminal control characters.
 pub(super) fn wrap_text(text: &str, width: usize) -> Vec<String> {
-    let text = printable::escape_text(text).replace('\t', "    ");
+    let text = printable::escape_multiline_text(text).replace('\t', "    ");
     let mut lines = Vec::new();
     for paragraph in text.split('\n') {
         let (mut line, mut columns) = (String::new(), 0);
@@ -219,7 +221,7 @@ pub(super) fn wrap_text(text: &str, width: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use bizra_fixtures::{NOW_MS, envelope, seal};
+    use bizra_fixtures::{NOW_MS, sample_envelope_draft, seal_with_test_key};
 
     use super::*;
 
@@ -237,7 +239,8 @@ mod tests {
 
     #[test]
     fn a_proof_holds_for_the_text_that_was_signed_and_no_other() {
-        let sealed = seal(envelope(json!({ "text": "hi", "model": "m" })));
+        let sealed =
+            seal_with_test_key(sample_envelope_draft(json!({ "text": "hi", "model": "m" })));
         let proof = json!({ "envelope": sealed.to_value(), "tokens_per_second": 41.6 });
         let now = Timestamp::from_millisecond(NOW_MS).unwrap();
         let (said, is_valid) = verify_answer_proof(&proof, "hi", now);
@@ -253,17 +256,17 @@ mod tests {
         let part =
             |number, text: &str| ChatStreamEvent(number, ChatStreamPayload::Text(text.to_owned()));
         assert_eq!(chat.submit("a".to_owned(), "auto").number, 1);
-        chat.apply_reply_event(part(1, "one"));
+        chat.apply_stream_event(part(1, "one"));
         chat.stop();
-        chat.apply_reply_event(part(1, "late"));
+        chat.apply_stream_event(part(1, "late"));
         let next = chat.submit("b".to_owned(), "auto");
         assert_eq!(next.messages.len(), 3, "what was stopped is part of the conversation");
-        chat.apply_reply_event(part(1, "late"));
-        chat.apply_reply_event(part(2, "two"));
+        chat.apply_stream_event(part(1, "late"));
+        chat.apply_stream_event(part(2, "two"));
         let answers: Vec<_> = chat.messages.iter().map(|it| it.text.as_str()).collect();
         assert_eq!(answers, ["a", "one", "b", "two"]);
         let refused = CliError::Usage("no".to_owned());
-        chat.apply_reply_event(ChatStreamEvent(2, ChatStreamPayload::Failed(refused)));
+        chat.apply_stream_event(ChatStreamEvent(2, ChatStreamPayload::Failed(refused)));
         assert!(!chat.is_streaming());
         assert_eq!(chat.submit("c".to_owned(), "auto").messages.len(), 3, "a failed one is not");
     }

@@ -28,7 +28,7 @@ struct ResourcePollSchedule {
     topic: &'static str,
 }
 
-const fn poll_rule(
+const fn poll_schedule(
     subject: PolledApiResource,
     path: &'static [&'static str],
     seconds: u64,
@@ -38,11 +38,11 @@ const fn poll_rule(
 }
 
 const POLL_RULES: [ResourcePollSchedule; 5] = [
-    poll_rule(PolledApiResource::Health, &["health"], 2, "actors"),
-    poll_rule(PolledApiResource::Actors, &["actors"], 2, "actors"),
-    poll_rule(PolledApiResource::Models, &["inference", "models"], 10, "models"),
-    poll_rule(PolledApiResource::Backends, &["inference", "backends"], 5, "inference"),
-    poll_rule(PolledApiResource::Machines, &["federation", "peers"], 10, "federation"),
+    poll_schedule(PolledApiResource::Health, &["health"], 2, "actors"),
+    poll_schedule(PolledApiResource::Actors, &["actors"], 2, "actors"),
+    poll_schedule(PolledApiResource::Models, &["inference", "models"], 10, "models"),
+    poll_schedule(PolledApiResource::Backends, &["inference", "backends"], 5, "inference"),
+    poll_schedule(PolledApiResource::Machines, &["federation", "peers"], 10, "federation"),
 ];
 
 /// Event topics shown in the log view.
@@ -60,7 +60,7 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Update about the node, sent from the background polling task to the dashboard.
 #[derive(Debug)]
-pub(super) enum FeedUpdate {
+pub(super) enum NodeUpdate {
     /// Connected to the node at this URL.
     Connected(String),
     /// Response to a poll, with its latency.
@@ -74,22 +74,25 @@ pub(super) enum FeedUpdate {
 /// Sends updates until the receiver is dropped. Reconnects when the node restarts, even at another address.
 pub(super) async fn stream_node_updates(
     target: NodeConnectionOptions,
-    updates: Sender<FeedUpdate>,
+    updates: Sender<NodeUpdate>,
 ) {
     while !updates.is_closed() {
         let followed = match target.client() {
-            Ok(client) => watch_node(&client, &updates).await,
+            Ok(client) => forward_updates_until_disconnect(&client, &updates).await,
             Err(error) => Err(error),
         };
         if let Err(error) = followed {
-            let _ = updates.send(FeedUpdate::Disconnected(error)).await;
+            let _ = updates.send(NodeUpdate::Disconnected(error)).await;
         }
         sleep(RECONNECT_BACKOFF).await;
     }
 }
 
 /// Polls the node and forwards its events until a request fails or the WebSocket closes.
-async fn watch_node(client: &NodeClient, updates: &Sender<FeedUpdate>) -> Result<(), CliError> {
+async fn forward_updates_until_disconnect(
+    client: &NodeClient,
+    updates: &Sender<NodeUpdate>,
+) -> Result<(), CliError> {
     let mut socket = match timeout(POLL_TIMEOUT, client.subscribe(&TOPICS)).await {
         Ok(Ok(socket)) => Some(socket),
         // The node may be at its WebSocket limit, or a proxy may not support upgrades. Polling alone is enough.
@@ -97,7 +100,7 @@ async fn watch_node(client: &NodeClient, updates: &Sender<FeedUpdate>) -> Result
         Ok(Err(error)) => return Err(error),
         Err(_) => None,
     };
-    let _ = updates.send(FeedUpdate::Connected(client.base_url())).await;
+    let _ = updates.send(NodeUpdate::Connected(client.base_url())).await;
     let mut due = [Instant::now(); POLL_RULES.len()];
     while !updates.is_closed() {
         let event = async {
@@ -115,7 +118,7 @@ async fn watch_node(client: &NodeClient, updates: &Sender<FeedUpdate>) -> Result
                         *due = (*due).min(Instant::now() + EVENT_DEBOUNCE);
                     }
                 }
-                let _ = updates.send(FeedUpdate::Event(event)).await;
+                let _ = updates.send(NodeUpdate::Event(event)).await;
             }
             () = sleep_until(next) => {
                 for (due, look) in due.iter_mut().zip(&POLL_RULES) {
@@ -133,7 +136,7 @@ async fn watch_node(client: &NodeClient, updates: &Sender<FeedUpdate>) -> Result
 async fn poll_resource(
     client: &NodeClient,
     schedule: &ResourcePollSchedule,
-    updates: &Sender<FeedUpdate>,
+    updates: &Sender<NodeUpdate>,
 ) -> Result<(), CliError> {
     let began = Instant::now();
     let NodeResponse { status, body } =
@@ -146,6 +149,6 @@ async fn poll_resource(
         // A subsystem is down, which the health status shows. Keep the last data on screen.
         _ => return Ok(()),
     }
-    let _ = updates.send(FeedUpdate::Polled(schedule.resource, body, began.elapsed())).await;
+    let _ = updates.send(NodeUpdate::Polled(schedule.resource, body, began.elapsed())).await;
     Ok(())
 }

@@ -91,8 +91,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
         DashboardTab::Node => draw_node_status(frame, body, app),
         DashboardTab::Actors => draw_actors(frame, body, app),
         DashboardTab::Chat => draw_chat(frame, body, app),
-        DashboardTab::Machines => draw_machines(frame, body, app),
-        DashboardTab::Log => draw_log(frame, body, app),
+        DashboardTab::Machines => draw_peer_table(frame, body, app),
+        DashboardTab::Log => draw_event_log(frame, body, app),
     }
     draw_footer(frame, foot, app);
     draw_dialog(frame, app);
@@ -212,7 +212,7 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     }
     let header = ["BACKEND", "RUNNING", "WAITING", "FIRST TOKEN MS", "P95 MS", "LAST ERROR"];
     let keys = ["name", "in_flight", "queued", "ttft_ms_p50", "ttft_ms_p95", "last_error"];
-    let backends = show::json_table(&app.backends["backends"], &header, &keys);
+    let backends = show::format_json_array_as_table(&app.backends["backends"], &header, &keys);
     let text = format!("{}\n{backends}", show::format_table(&rows));
     frame.render_widget(bold_headers(&text), tables);
 }
@@ -374,7 +374,7 @@ fn visible_lines<'a>(mut lines: Vec<Line<'a>>, height: usize, from_end: &mut usi
     Text::from(lines)
 }
 
-fn draw_machines(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
+fn draw_peer_table(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     let is_alone = app.machines["peers"].as_array().is_none_or(Vec::is_empty);
     let text = match is_alone {
         true => Text::raw("This node has no peers. `bizra invite` lets another machine join."),
@@ -383,7 +383,7 @@ fn draw_machines(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     frame.render_widget(text, area);
 }
 
-fn draw_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
+fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
     if app.events.is_empty() {
         return frame.render_widget("No events yet.", area);
     }
@@ -490,7 +490,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::top::feed::{FeedUpdate, PolledApiResource};
+    use crate::top::feed::{NodeUpdate, PolledApiResource};
 
     /// Model name with a clear-screen escape sequence and a bidi override.
     const MODEL: &str = "smol\u{1b}[2J\u{202e}";
@@ -520,8 +520,8 @@ mod tests {
             json!({ "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL] });
         let event = json!({ "topic": "actors", "at": 1_767_225_600_123_i64,
             "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });
-        app.apply_feed_update(FeedUpdate::Connected("http://127.0.0.1:3001".to_owned()));
-        app.apply_feed_update(FeedUpdate::Event(event));
+        app.apply_node_update(NodeUpdate::Connected("http://127.0.0.1:3001".to_owned()));
+        app.apply_node_update(NodeUpdate::Event(event));
         for (subject, answer) in [
             (PolledApiResource::Health, health),
             (PolledApiResource::Actors, json!({ "actors": actors })),
@@ -529,7 +529,7 @@ mod tests {
             (PolledApiResource::Backends, json!({ "backends": [backend] })),
             (PolledApiResource::Machines, json!({ "peers": [machine] })),
         ] {
-            app.apply_feed_update(FeedUpdate::Polled(subject, answer, Duration::from_micros(2100)));
+            app.apply_node_update(NodeUpdate::Polled(subject, answer, Duration::from_micros(2100)));
         }
         app.chat.submit(format!("What is {MODEL}?"), "auto");
         app
@@ -584,7 +584,7 @@ mod tests {
     #[test]
     fn no_terminal_is_too_small() {
         let mut app = app();
-        app.apply_feed_update(FeedUpdate::Disconnected(CliError::Usage("gone".to_owned())));
+        app.apply_node_update(NodeUpdate::Disconnected(CliError::Usage("gone".to_owned())));
         for (width, height) in [(1, 1), (3, 2), (10, 5), (500, 3), (2, 200)] {
             for (view, _) in DashboardTab::ALL {
                 app.view = view;

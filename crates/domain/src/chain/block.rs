@@ -159,7 +159,7 @@ impl Transaction {
     }
 
     /// Estimated growth of the chain in bytes: the operation plus 2 KiB for a block's header and votes.
-    pub fn estimated_chain_bytes(&self) -> usize {
+    pub fn estimated_chain_growth_bytes(&self) -> usize {
         2048 + serde_json::to_vec(&self.operation).map_or(0, |json| json.len())
     }
 
@@ -178,8 +178,8 @@ fn transaction_signing_bytes(
     operation: &TransactionPayload,
 ) -> Result<Vec<u8>, ChainError> {
     let bytes = to_canonical_json(&(federation, height, operation))?;
-    let fits =
-        bytes.len() <= TRANSACTION_BYTES_MAX && json::parse_nested(&bytes, DEPTH_MAX).is_ok();
+    let fits = bytes.len() <= TRANSACTION_BYTES_MAX
+        && json::parse_with_max_depth(&bytes, DEPTH_MAX).is_ok();
     if fits { Ok(bytes) } else { Err(ChainError::Malformed) }
 }
 

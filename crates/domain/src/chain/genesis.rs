@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::format_timestamp;
-use bizra_proof::identity::{PublicKey, Signature, SignaturePurpose, is_valid_label};
+use bizra_proof::identity::{PublicKey, Signature, SignaturePurpose, is_valid_identity_label};
 use serde::{Deserialize, Serialize};
 
 use super::block::TRANSACTION_BYTES_MAX;
@@ -76,7 +76,8 @@ impl Genesis {
             (count >= 2, "a federation needs at least two founders; add one with bizra invite"),
             (keys.len() == 2 * count, "founders must have distinct keys"),
             (
-                is_valid_label(&self.name) && founders.iter().all(|it| is_valid_label(&it.name)),
+                is_valid_identity_label(&self.name)
+                    && founders.iter().all(|it| is_valid_identity_label(&it.name)),
                 "a name must have 1 to 64 characters and no control characters",
             ),
             (

@@ -31,7 +31,7 @@
 //! 2. D. Kane and J. Nelson, Sparser Johnson-Lindenstrauss Transforms, J. ACM 61 (2014): the block
 //!    construction.
 
-use crate::embedding::{Embed, EmbedError, EmbedderId, l2_normalize, validate_text};
+use crate::embedding::{Embed, EmbedError, EmbedderId, l2_normalize, validate_text_to_embed};
 
 /// Embedder name.
 pub const NAME: &str = "bizra-ngram";
@@ -71,7 +71,7 @@ impl Embed for NgramEmbedder {
     }
 
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
-        let mut features = ngram_hashes(validate_text(text)?);
+        let mut features = ngram_hashes(validate_text_to_embed(text)?);
         features.sort_unstable();
         let mut sums = [0.0; DIMENSION];
         for same in features.chunk_by(|a, b| a == b) {

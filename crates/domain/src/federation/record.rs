@@ -9,7 +9,7 @@ use bizra_proof::json::JsonError;
 use serde_json::{Value, json};
 
 use crate::chain::{ChainError, CommitCertificate, quorum};
-use crate::consensus::{CertificateError, SignedProposalDecision};
+use crate::consensus::{SignedDecisionError, SignedProposalDecision};
 use crate::federation::{PatternProposal, ProposalId};
 use crate::gossip::FederationMode;
 
@@ -76,7 +76,7 @@ pub enum ProposalRecordError {
     OtherConstitution,
     /// The certificate of the consensus decision is invalid.
     #[error("invalid certificate: {0}")]
-    Certificate(#[from] CertificateError),
+    Certificate(#[from] SignedDecisionError),
     /// The block's commit certificate is invalid.
     #[error("invalid block: {0}")]
     Block(#[from] ChainError),
@@ -90,7 +90,7 @@ pub enum ProposalRecordError {
 ///
 /// # Errors
 /// None: receipts have a canonical form.
-pub fn normalize_receipt(receipt: &GateCheckReceipt) -> Result<Value, JsonError> {
+pub fn canonicalize_gate_receipt(receipt: &GateCheckReceipt) -> Result<Value, JsonError> {
     json::parse(&json::to_canonical_bytes(&receipt.to_json())?)
 }
 
@@ -110,7 +110,7 @@ impl RecordedProposal {
     }
 
     /// `Federated` if a federation committed the proposal, otherwise `Solo`.
-    pub fn mode(&self) -> FederationMode {
+    pub fn federation_mode(&self) -> FederationMode {
         match self.outcome {
             ProposalOutcome::Agreed(_) => FederationMode::Federated,
             _ => FederationMode::Solo,
@@ -165,7 +165,7 @@ impl RecordedProposal {
             "confidence": proposal["confidence"],
             "proposed_at": format_timestamp(self.at_ms),
             "expires_at": format_timestamp(self.at_ms.saturating_add(PROPOSAL_TTL_MS)),
-            "mode": self.mode(),
+            "mode": self.federation_mode(),
             "height": self.commit_height(),
             "quorum_needed": self.quorum_needed(),
             "votes_received": self.votes_received(),
@@ -270,7 +270,7 @@ impl RecordedProposal {
         self.verify_proposer_signature()?;
         let (is_of_this, constitution, votes) = match &self.outcome {
             ProposalOutcome::Committed(it) => (
-                it.proposal() == self.id(),
+                it.proposal_id() == self.id(),
                 it.constitution_digest(),
                 it.verify().map_err(Into::into),
             ),

@@ -41,7 +41,7 @@ const EVIDENCE_BYTES_MAX: usize = 64 << 10;
 
 /// Results of spot-checking whether one peer's answers come from the model that it claims.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct SpotCheckRecord {
+pub struct PeerSpotCheckHistory {
     /// Number of answers checked.
     pub checked: u64,
     /// Number of answers that the named model did not generate.
@@ -53,7 +53,7 @@ pub struct SpotCheckRecord {
     pub evidence: Option<String>,
 }
 
-impl SpotCheckRecord {
+impl PeerSpotCheckHistory {
     /// Whether the peer has failed too many spot checks, and so gets no more requests.
     pub fn is_flagged(&self) -> bool {
         self.suspicion >= FLAG_THRESHOLD
@@ -112,13 +112,13 @@ const BURST: Duration = Duration::from_secs(60);
 ///
 /// Times are offsets from any fixed instant.
 #[derive(Clone, Copy, Debug)]
-pub struct SpotCheckBudget {
+pub struct SpotCheckTimeBudget {
     percent: u32,
     /// Time at which the budget is fully replenished.
     full_at: Duration,
 }
 
-impl SpotCheckBudget {
+impl SpotCheckTimeBudget {
     /// Creates a budget that lets spot checks of peers' answers run for `percent` % of the time (at least 1 %).
     pub fn new(percent: u32) -> Self {
         Self { percent: percent.max(1), full_at: Duration::ZERO }
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn weak_evidence_adds_up_over_short_answers() {
-        let mut record = SpotCheckRecord::default();
+        let mut record = PeerSpotCheckHistory::default();
         (0..11).for_each(|number| record.record_result(1.5, number.to_string(), "{}"));
         assert_eq!((record.mismatched, record.is_flagged()), (0, true));
     }
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn the_same_answer_counts_against_a_member_once() {
-        let mut record = SpotCheckRecord::default();
+        let mut record = PeerSpotCheckHistory::default();
         for _ in 0..100 {
             record.record_result(50.0, "the same".to_owned(), "{}");
         }
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn checks_take_their_share_of_the_time_in_the_long_run() {
-        let (mut budget, took) = (SpotCheckBudget::new(5), Duration::from_secs(1));
+        let (mut budget, took) = (SpotCheckTimeBudget::new(5), Duration::from_secs(1));
         let (mut now, mut spent) = (Duration::ZERO, Duration::ZERO);
         while now < Duration::from_secs(100_000) {
             now += budget.delay_until_next_check(now) + took;
@@ -207,7 +207,7 @@ mod tests {
         fn flagging_needs_four_mismatches_and_catches_a_rate_of_one_in_four(
             answers in proptest::collection::vec(any::<bool>(), 0..200),
         ) {
-            let mut record = SpotCheckRecord::default();
+            let mut record = PeerSpotCheckHistory::default();
             for (number, is_own) in answers.iter().enumerate() {
                 record.record_result(if *is_own { -50.0 } else { 50.0 }, number.to_string(), "{}");
                 prop_assert!(record.counted.len() <= COUNTED_MAX);

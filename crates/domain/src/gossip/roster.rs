@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{NodeKey, PublicKey, Signature, SignaturePurpose, is_valid_label};
+use bizra_proof::identity::{
+    NodeKey, PublicKey, Signature, SignaturePurpose, is_valid_identity_label,
+};
 use bizra_proof::json::to_canonical_bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -65,7 +67,7 @@ pub enum PeerRecordError {
 
 impl SignedPeerRecord {
     /// The member as a validator; `None` if one of its keys is malformed. Signatures are not verified.
-    pub fn validator(&self) -> Option<Validator> {
+    pub fn to_validator(&self) -> Option<Validator> {
         let identity = PublicKey::from_hex(&self.public_key).ok()?;
         Some(Validator {
             key: public_key_from_peer_id(&self.peer_id)?,
@@ -94,7 +96,7 @@ impl SignedPeerRecord {
     pub fn verify(&self) -> Result<(), PeerRecordError> {
         let is_short = |text: &String| (1..=ADDRESS_CHARS_MAX).contains(&text.len());
         let has_form = is_short(&self.peer_id)
-            && is_valid_label(&self.name)
+            && is_valid_identity_label(&self.name)
             && self.addresses.len() <= ADDRESSES_MAX
             && self.addresses.iter().all(is_short);
         if !has_form {
@@ -266,7 +268,7 @@ impl Roster {
 
     /// Removes a member, signing the entry with the transport key `signing_key` of an admin or of that member.
     ///
-    /// Returns `None` if no member has this peer id. Call [`remove_invitees_of_removed`](Self::remove_invitees_of_removed) afterwards.
+    /// Returns `None` if no member has this peer id. Call [`cascade_removals_to_invitees`](Self::cascade_removals_to_invitees) afterwards.
     pub fn remove(
         &mut self,
         peer_id: &str,
@@ -308,7 +310,7 @@ impl Roster {
     ///
     /// The remover and members for which `is_exempt` is true are exempt. Every node derives the same entries independently,
     /// which also covers invitations that the remover never saw.
-    pub fn remove_invitees_of_removed(
+    pub fn cascade_removals_to_invitees(
         &mut self,
         is_exempt: impl Fn(&str) -> bool,
     ) -> Vec<RosterChange> {
@@ -526,7 +528,7 @@ mod tests {
             let mut theirs = team();
             theirs.remove(&peer(removed), &key(remover), 40).unwrap();
             ours.merge(theirs.entries(), &peer(3));
-            ours.remove_invitees_of_removed(|_| false);
+            ours.cascade_removals_to_invitees(|_| false);
             (1..=5).filter(|it| ours.member(&peer(*it)).is_some()).collect::<Vec<_>>()
         };
         assert_eq!(left(1, 2), [1, 3]);
@@ -541,7 +543,7 @@ mod tests {
         let mut now = away.clone();
         now.remove(&peer(3), &key(4), 40).unwrap();
         now.remove(&peer(2), &key(1), 50).unwrap();
-        now.remove_invitees_of_removed(|_| false);
+        now.cascade_removals_to_invitees(|_| false);
         away.merge(now.entries(), &peer(1));
         assert_eq!(away.digest(), now.digest());
     }

@@ -63,7 +63,7 @@ impl Invitation {
 
     /// Parses an invitation encoded by [`Invitation::to_base64url_line`], ignoring text before it such as `bizra join`; `None` if
     /// it is invalid.
-    pub fn from_line(line: &str) -> Option<Self> {
+    pub fn from_base64url_line(line: &str) -> Option<Self> {
         let (_, text) = line.trim().rsplit_once(INVITATION_PREFIX)?;
         serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
     }
@@ -159,13 +159,13 @@ pub struct SharedModel {
     pub calls_tools: bool,
     /// Supported request kinds, such as `chat` or `embedding`. Strings, so that older nodes can parse a list with newer
     /// kinds.
-    #[serde(default = "default_request_forms")]
+    #[serde(default = "default_request_kinds")]
     pub forms: Vec<String>,
 }
 
 /// Returns the default request kinds for a model advertised by an older node, which does not list the kinds that it
 /// supports.
-fn default_request_forms() -> Vec<String> {
+fn default_request_kinds() -> Vec<String> {
     [InferenceRequestKind::Chat, InferenceRequestKind::Completion]
         .map(|form| form.as_str().to_owned())
         .into()
@@ -351,9 +351,9 @@ impl PeerInferenceFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inference::conversation::ChatTurn;
+    use crate::inference::conversation::ChatMessage;
     use crate::inference::request::RequestLimits;
-    use crate::inference::tools::{AnswerFormat, Tool, ToolChoice};
+    use crate::inference::tools::{StructuredOutputFormat, Tool, ToolChoice};
 
     #[test]
     fn an_invitation_is_one_line_also_behind_its_command() {
@@ -367,10 +367,10 @@ mod tests {
         let line = invitation.to_base64url_line();
         assert!(!line.contains(char::is_whitespace) && line.len() < 300, "{line}");
         for text in [line.clone(), format!("  bizra join {line}\n")] {
-            assert_eq!(Invitation::from_line(&text), Some(invitation.clone()));
+            assert_eq!(Invitation::from_base64url_line(&text), Some(invitation.clone()));
         }
         for other in ["", "bizra1_", "bizra1_e30", "hello", &line[..line.len() - 4]] {
-            assert_eq!(Invitation::from_line(other), None, "{other}");
+            assert_eq!(Invitation::from_base64url_line(other), None, "{other}");
         }
     }
 
@@ -381,10 +381,10 @@ mod tests {
         let raw = RawInferenceRequest {
             prompt: "why?".into(),
             system: Some("be brief".into()),
-            history: vec![ChatTurn::user("what?"), ChatTurn::assistant("that.")],
+            history: vec![ChatMessage::user("what?"), ChatMessage::assistant("that.")],
             tools: vec![tool],
             tool_choice: ToolChoice::Named("add".into()),
-            format: Some(AnswerFormat::JsonObject),
+            format: Some(StructuredOutputFormat::JsonObject),
             temperature: Some(0.5),
             seed: Some(7),
             stop: vec!["\n".into()],

@@ -13,7 +13,7 @@ use crate::rate::ClientIdentity;
 
 /// Concurrency and queue limits of one backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AdmissionRules {
+pub struct AdmissionLimits {
     /// Maximum number of concurrent requests.
     pub parallel: usize,
     /// Maximum number of queued requests.
@@ -46,7 +46,7 @@ const EWMA_WEIGHT: f64 = 0.2;
 /// Admission controller of one backend: starts, queues or rejects each request.
 #[derive(Debug)]
 pub struct AdmissionController {
-    rules: AdmissionRules,
+    rules: AdmissionLimits,
     running: usize,
     waiting: usize,
     /// Per-client queues, in round-robin order. None is empty.
@@ -58,7 +58,7 @@ pub struct AdmissionController {
 
 impl AdmissionController {
     /// Creates an admission controller with no running or queued requests.
-    pub fn new(rules: AdmissionRules) -> Self {
+    pub fn new(rules: AdmissionLimits) -> Self {
         let turns = VecDeque::new();
         Self { rules, running: 0, waiting: 0, turns, service_s: None, tickets: 0 }
     }
@@ -155,7 +155,7 @@ impl AdmissionController {
     }
 
     /// Number of running requests.
-    pub fn running(&self) -> usize {
+    pub fn running_count(&self) -> usize {
         self.running
     }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     fn door(parallel: usize, waiting_max: usize) -> AdmissionController {
-        AdmissionController::new(AdmissionRules { parallel, waiting_max })
+        AdmissionController::new(AdmissionLimits { parallel, waiting_max })
     }
 
     fn waits(entry: AdmissionOutcome) -> QueueTicket {
@@ -247,7 +247,7 @@ mod tests {
         let first = waits(door.admit(client(1), LONG));
         let second = waits(door.admit(client(1), LONG));
         assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Shed);
-        assert_eq!((door.running(), door.queued_count(), door.load_factor()), (2, 2, 2.0));
+        assert_eq!((door.running_count(), door.queued_count(), door.load_factor()), (2, 2, 2.0));
         assert_eq!(door.release(None, &RecentClientUsage::default()), Some(first));
         assert!(door.cancel(second));
         assert!(!door.cancel(second) && !door.cancel(first));
@@ -258,7 +258,7 @@ mod tests {
             ),
             (None, None)
         );
-        assert_eq!((door.running(), door.queued_count()), (0, 0));
+        assert_eq!((door.running_count(), door.queued_count()), (0, 0));
         assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Admitted);
     }
 
@@ -395,7 +395,7 @@ mod tests {
                     }
                     Act::Leave | Act::GiveUp(_) => {}
                 }
-                prop_assert_eq!((door.running(), door.queued_count()), (running, queue.len()));
+                prop_assert_eq!((door.running_count(), door.queued_count()), (running, queue.len()));
                 prop_assert!(running <= parallel && queue.len() <= waiting_max);
                 prop_assert!(door.turns.len() <= door.queued_count());
                 prop_assert!(queue.is_empty() || running == parallel, "nobody waits in vain");

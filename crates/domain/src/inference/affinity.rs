@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use crate::inference::InferenceRequest;
-use crate::inference::conversation::ChatTurn;
+use crate::inference::conversation::ChatMessage;
 
 /// Maximum number of tracked conversations; more than the prompt caches of one node's servers hold.
 const CONVERSATIONS_MAX: usize = 4096;
@@ -16,7 +16,7 @@ pub struct ConversationPrefixHash(u64);
 impl ConversationPrefixHash {
     /// Hashes the system prompt, the tools and the first message.
     pub fn from_request(request: &InferenceRequest) -> Self {
-        let first = request.history.first().map_or(request.prompt.as_str(), ChatTurn::text);
+        let first = request.history.first().map_or(request.prompt.as_str(), ChatMessage::text);
         let tools = request.tools.as_ref().map(|tools| tools.tool_definitions_text());
         let mut hasher = DefaultHasher::new();
         (&request.system, tools, first).hash(&mut hasher);
@@ -58,8 +58,8 @@ mod tests {
 
     fn turn(said: &[&str]) -> InferenceRequest {
         let turns = said.iter().enumerate().map(|(index, text)| match index % 2 {
-            0 => ChatTurn::user(*text),
-            _ => ChatTurn::assistant(*text),
+            0 => ChatMessage::user(*text),
+            _ => ChatMessage::assistant(*text),
         });
         let raw = RawInferenceRequest::from_messages(turns.collect()).unwrap();
         raw.validate(&RequestLimits::default()).unwrap()

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// Anthropic-specific options of a `/v1/messages` request. Options that the client omitted are `null` or `None`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct AnthropicOptions {
+pub struct AnthropicRequestOptions {
     /// Value of the client's `anthropic-beta` header, which enables beta features.
     pub betas: Option<String>,
     /// Value of the request's `thinking` field, which configures extended thinking.

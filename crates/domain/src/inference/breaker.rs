@@ -16,7 +16,7 @@ pub const BREAKERS_MAX: usize = 256;
 
 /// Thresholds and open periods of a circuit breaker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BreakerRules {
+pub struct CircuitBreakerPolicy {
     /// Failure rate within the window, in percent, at which the breaker opens.
     pub failed_percent: u32,
     /// Minimum number of calls in the window for the failure rate to apply.
@@ -31,7 +31,7 @@ pub struct BreakerRules {
     pub open_max: Duration,
 }
 
-impl Default for BreakerRules {
+impl Default for CircuitBreakerPolicy {
     /// Returns the defaults: the breaker opens after five consecutive failures, or when half of at least 20 calls in 30
     /// seconds fail.
     ///
@@ -73,7 +73,7 @@ impl BreakerStatus {
 
 /// State transition of a breaker, caused by the outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BreakerChange {
+pub enum BreakerTransition {
     /// The breaker opened for this period.
     Opened(Duration),
     /// The probe succeeded and the breaker closed.
@@ -90,7 +90,7 @@ pub struct SingleBreakerPermit {
 /// Circuit breaker: opens after too many failed backend calls, and then rejects calls for a while.
 #[derive(Clone, Debug, Default)]
 pub struct Breaker {
-    state: BreakerState,
+    state: BreakerInternalState,
     /// End time of each call and whether it failed, oldest first.
     outcomes: VecDeque<(Duration, bool)>,
     consecutive_failures: u32,
@@ -103,7 +103,7 @@ pub struct Breaker {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum BreakerState {
+enum BreakerInternalState {
     #[default]
     Closed,
     Open {
@@ -117,15 +117,17 @@ impl Breaker {
     /// State at `now`.
     pub fn status(&self, now: Duration) -> BreakerStatus {
         match self.state {
-            BreakerState::Closed => BreakerStatus::Closed,
-            BreakerState::Open { until } if now < until => BreakerStatus::Open,
-            BreakerState::Open { .. } | BreakerState::Probing => BreakerStatus::HalfOpen,
+            BreakerInternalState::Closed => BreakerStatus::Closed,
+            BreakerInternalState::Open { until } if now < until => BreakerStatus::Open,
+            BreakerInternalState::Open { .. } | BreakerInternalState::Probing => {
+                BreakerStatus::HalfOpen
+            }
         }
     }
 
     /// Whether a call would be allowed.
     pub fn would_allow(&self, now: Duration) -> bool {
-        self.status(now) != BreakerStatus::Open && self.state != BreakerState::Probing
+        self.status(now) != BreakerStatus::Open && self.state != BreakerInternalState::Probing
     }
 
     /// Acquires a permit for one call; `None` if calls are rejected. After the open period only the probe gets one.
@@ -133,8 +135,8 @@ impl Breaker {
         if !self.would_allow(now) {
             return None;
         }
-        if self.state != BreakerState::Closed {
-            self.state = BreakerState::Probing;
+        if self.state != BreakerInternalState::Closed {
+            self.state = BreakerInternalState::Probing;
             // Invalidate earlier permits, so that their outcomes are not mistaken for the probe's.
             self.era += 1;
         }
@@ -147,37 +149,38 @@ impl Breaker {
         permit: SingleBreakerPermit,
         health_signal: BackendHealthSignal,
         now: Duration,
-        rules: &BreakerRules,
-    ) -> Option<BreakerChange> {
+        rules: &CircuitBreakerPolicy,
+    ) -> Option<BreakerTransition> {
         if permit.era != self.era {
             return None;
         }
         match (self.state, health_signal) {
             // The probe was inconclusive; the next call probes again.
-            (BreakerState::Probing, BackendHealthSignal::None) => {
-                self.state = BreakerState::Open { until: now };
+            (BreakerInternalState::Probing, BackendHealthSignal::None) => {
+                self.state = BreakerInternalState::Open { until: now };
                 self.era += 1;
                 None
             }
-            (BreakerState::Probing, BackendHealthSignal::Healthy) => {
+            (BreakerInternalState::Probing, BackendHealthSignal::Healthy) => {
                 *self = Self { era: self.era + 1, last_used: now, ..Self::default() };
-                Some(BreakerChange::Closed)
+                Some(BreakerTransition::Closed)
             }
-            (BreakerState::Probing, BackendHealthSignal::Unhealthy) => Some(self.open(now, rules)),
+            (BreakerInternalState::Probing, BackendHealthSignal::Unhealthy) => {
+                Some(self.open(now, rules))
+            }
             (
-                BreakerState::Closed,
+                BreakerInternalState::Closed,
                 BackendHealthSignal::Healthy | BackendHealthSignal::Unhealthy,
             ) => {
                 self.push_outcome(health_signal == BackendHealthSignal::Unhealthy, now, rules);
                 self.should_open(rules).then(|| self.open(now, rules))
             }
-            (BreakerState::Closed, BackendHealthSignal::None) | (BreakerState::Open { .. }, _) => {
-                None
-            }
+            (BreakerInternalState::Closed, BackendHealthSignal::None)
+            | (BreakerInternalState::Open { .. }, _) => None,
         }
     }
 
-    fn push_outcome(&mut self, failed: bool, now: Duration, rules: &BreakerRules) {
+    fn push_outcome(&mut self, failed: bool, now: Duration, rules: &CircuitBreakerPolicy) {
         self.consecutive_failures =
             if failed { self.consecutive_failures.saturating_add(1) } else { 0 };
         let since = now.saturating_sub(rules.window);
@@ -190,7 +193,7 @@ impl Breaker {
         self.outcomes.push_back((now, failed));
     }
 
-    fn should_open(&self, rules: &BreakerRules) -> bool {
+    fn should_open(&self, rules: &CircuitBreakerPolicy) -> bool {
         let calls = self.outcomes.len();
         let failed = self.outcomes.iter().filter(|(_, failed)| *failed).count();
         let percent = usize::try_from(rules.failed_percent).unwrap_or(usize::MAX);
@@ -200,13 +203,13 @@ impl Breaker {
             && (is_half || self.consecutive_failures >= rules.consecutive_failures)
     }
 
-    fn open(&mut self, now: Duration, rules: &BreakerRules) -> BreakerChange {
+    fn open(&mut self, now: Duration, rules: &CircuitBreakerPolicy) -> BreakerTransition {
         let doubled = 2_u32.saturating_pow(self.openings);
         let pause = rules.open.saturating_mul(doubled).min(rules.open_max);
-        let state = BreakerState::Open { until: now.saturating_add(pause) };
+        let state = BreakerInternalState::Open { until: now.saturating_add(pause) };
         let (era, openings) = (self.era + 1, self.openings.saturating_add(1));
         *self = Self { state, era, openings, last_used: now, ..Self::default() };
-        BreakerChange::Opened(pause)
+        BreakerTransition::Opened(pause)
     }
 }
 
@@ -218,20 +221,20 @@ type BreakerKey = (usize, Option<String>);
 /// Models beyond the limit share their endpoint's breaker.
 #[derive(Debug)]
 pub struct CircuitBreakerRegistry {
-    rules: BreakerRules,
+    rules: CircuitBreakerPolicy,
     breakers: HashMap<BreakerKey, Breaker>,
 }
 
 /// Permit from a circuit breaker for one call. The caller hands it back to record the call's outcome.
 #[derive(Debug)]
-pub struct BreakerPermit {
+pub struct KeyedBreakerPermit {
     key: BreakerKey,
     pass: SingleBreakerPermit,
 }
 
 impl CircuitBreakerRegistry {
     /// Creates an empty set; breakers are created closed, on first use.
-    pub fn new(rules: BreakerRules) -> Self {
+    pub fn new(rules: CircuitBreakerPolicy) -> Self {
         Self { rules, breakers: HashMap::new() }
     }
 
@@ -247,26 +250,26 @@ impl CircuitBreakerRegistry {
         endpoint: usize,
         model: Option<&str>,
         now: Duration,
-    ) -> Option<BreakerPermit> {
+    ) -> Option<KeyedBreakerPermit> {
         let mut key = self.breaker_key(endpoint, model);
         if !self.breakers.contains_key(&key) && self.breakers.len() >= BREAKERS_MAX {
-            self.evict_one();
+            self.evict_lru_closed_breaker();
             if self.breakers.len() >= BREAKERS_MAX {
                 key.1 = None;
             }
         }
         let breaker = self.breakers.entry(key.clone()).or_default();
         breaker.last_used = now;
-        Some(BreakerPermit { pass: breaker.try_acquire(now)?, key })
+        Some(KeyedBreakerPermit { pass: breaker.try_acquire(now)?, key })
     }
 
     /// Records the outcome of a call, and returns the resulting transition, if any.
     pub fn record(
         &mut self,
-        permit: &BreakerPermit,
+        permit: &KeyedBreakerPermit,
         health_signal: BackendHealthSignal,
         now: Duration,
-    ) -> Option<BreakerChange> {
+    ) -> Option<BreakerTransition> {
         self.breakers.get_mut(&permit.key)?.record_call_outcome(
             permit.pass,
             health_signal,
@@ -276,7 +279,7 @@ impl CircuitBreakerRegistry {
     }
 
     /// Whether a failure of this call would open its breaker.
-    pub fn would_open_on_failure(&self, entry: &BreakerPermit, now: Duration) -> bool {
+    pub fn would_open_on_failure(&self, entry: &KeyedBreakerPermit, now: Duration) -> bool {
         let breaker = self.breakers.get(&entry.key).cloned();
         breaker
             .and_then(|mut it| {
@@ -293,7 +296,7 @@ impl CircuitBreakerRegistry {
         now: Duration,
     ) -> Duration {
         match self.breakers.get(&self.breaker_key(endpoint, model)).map(|it| it.state) {
-            Some(BreakerState::Open { until }) => until.saturating_sub(now),
+            Some(BreakerInternalState::Open { until }) => until.saturating_sub(now),
             _ => Duration::ZERO,
         }
     }
@@ -317,9 +320,11 @@ impl CircuitBreakerRegistry {
     }
 
     /// Evicts the least recently used closed breaker, if there is one.
-    fn evict_one(&mut self) {
-        let closed =
-            self.breakers.iter().filter(|(_, breaker)| breaker.state == BreakerState::Closed);
+    fn evict_lru_closed_breaker(&mut self) {
+        let closed = self
+            .breakers
+            .iter()
+            .filter(|(_, breaker)| breaker.state == BreakerInternalState::Closed);
         let oldest =
             closed.min_by_key(|(_, breaker)| breaker.last_used).map(|(key, _)| key.clone());
         if let Some(key) = oldest {

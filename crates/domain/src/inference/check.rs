@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use crate::inference::conversation::InferenceRequestKind;
-use crate::inference::tools::{AnswerFormat, ToolCall};
+use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 use crate::inference::{
-    FinishReason, GenerationResult, InferenceRequest, MIN_P_DEFAULT, Sampling, TOP_P_DEFAULT,
+    FinishReason, GenerationResult, InferenceRequest, MIN_P_DEFAULT, SamplingParams, TOP_P_DEFAULT,
 };
 
 /// Log-likelihood ratio at which an answer is refused: 20 to 1. Measured error rates are in `docs/models.md`.
@@ -62,8 +62,8 @@ pub fn token_texts_match(token_texts: &[String], text: &str, calls: &[ToolCall])
 
 /// Returns the number of likeliest tokens that a check needs at each position; `None` if `sampling` may select one beyond
 /// [`CANDIDATES_MAX`].
-pub fn candidate_count(sampling: &Sampling) -> Option<usize> {
-    let Sampling { top_k, min_p, .. } = sampling.clone().with_engine_defaults();
+pub fn top_logits_needed_for_check(sampling: &SamplingParams) -> Option<usize> {
+    let SamplingParams { top_k, min_p, .. } = sampling.clone().with_engine_defaults();
     // A few more than `top_k`, since rounding decides which are the last.
     match top_k.unwrap_or(1) as usize {
         _ if sampling.temperature == Some(0.0) => Some(16),
@@ -73,7 +73,7 @@ pub fn candidate_count(sampling: &Sampling) -> Option<usize> {
 }
 
 /// Whether `sampling` leaves or forces many ways to spell one text, so that an answer's tokens cannot be recovered.
-pub fn allows_unusual_tokens(sampling: &Sampling) -> bool {
+pub fn allows_unusual_tokens(sampling: &SamplingParams) -> bool {
     let exceeds = |value: Option<f64>, neutral: f64, limit: f64| {
         value.is_some_and(|it| (it - neutral).abs() > limit)
     };
@@ -96,7 +96,7 @@ impl InferenceRequest {
 
 impl ClaimedAnswer {
     /// Returns why no engine can check this answer to `request`, if so.
-    pub fn unsupported_reason(&self, request: &InferenceRequest) -> Option<&'static str> {
+    pub fn uncheckable_reason(&self, request: &InferenceRequest) -> Option<&'static str> {
         let is_constrained = request.is_constrained();
         Some(
             if !matches!(
@@ -106,9 +106,10 @@ impl ClaimedAnswer {
                 "only chats and text completions can be checked"
             } else if request.has_images() {
                 "answers to images cannot be checked"
-            } else if matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_))) {
+            } else if matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
+            {
                 "answers that follow a GBNF grammar cannot be checked"
-            } else if candidate_count(&request.sampling).is_none() {
+            } else if top_logits_needed_for_check(&request.sampling).is_none() {
                 "the sampler could choose among too many tokens; set top_k to at most 248, or min_p to at least 0.004"
             } else if is_constrained && !self.reasoning.is_empty() {
                 "structured output after reasoning cannot be checked"
@@ -126,7 +127,7 @@ impl ClaimedAnswer {
 /// Difference between the claim and the way in which an answer was generated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Discrepancy {
+pub enum GenerationDiscrepancy {
     /// Another model or quantization.
     Weights,
     /// A higher or lower temperature.
@@ -137,7 +138,7 @@ pub enum Discrepancy {
 
 /// Result of checking one answer against a model.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct AnswerEvidence {
+pub struct ModelCheckEvidence {
     /// Number of tokens that were tested. Tokens that a schema may have forced are not.
     pub tokens: usize,
     /// Number of those tokens that the sampler cannot have selected.
@@ -146,7 +147,7 @@ pub struct AnswerEvidence {
     /// different answers add up.
     pub log_likelihood_ratio: f64,
     /// Likeliest explanation, if the writer is dishonest.
-    pub discrepancy: Discrepancy,
+    pub discrepancy: GenerationDiscrepancy,
     /// Whether the check reached the end of the answer.
     pub is_complete: bool,
     /// Whether the checker's prompt has as many tokens as the writer claims, or the writer claims nothing.
@@ -157,7 +158,7 @@ pub struct AnswerEvidence {
 
 /// Verdict on whether a model generated an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CheckVerdict {
+pub enum ModelCheckVerdict {
     /// Nothing speaks against it. For a short answer that says little.
     Accepted,
     /// The model did not generate it with these parameters.
@@ -166,7 +167,7 @@ pub enum CheckVerdict {
     CannotCheck(&'static str),
 }
 
-impl AnswerEvidence {
+impl ModelCheckEvidence {
     /// Returns what this answer adds to the evidence against its writer, as a log-likelihood ratio. An impossible token
     /// outweighs the fitting ones around it, and an answer that was not read to its end earns no credit.
     pub fn weight(&self) -> f64 {
@@ -179,23 +180,25 @@ impl AnswerEvidence {
     }
 
     /// Judges the answer by itself.
-    pub fn verdict(&self) -> CheckVerdict {
+    pub fn verdict(&self) -> ModelCheckVerdict {
         let is_refuted = self.weight() >= REFUSAL_LOG_RATIO;
         match self {
-            Self { has_ambiguous_tokens: true, .. } if is_refuted => CheckVerdict::CannotCheck(
-                "the answer does not fit, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
-            ),
-            _ if is_refuted && self.has_same_prompt => CheckVerdict::Refused,
-            _ if is_refuted => CheckVerdict::CannotCheck(
+            Self { has_ambiguous_tokens: true, .. } if is_refuted => {
+                ModelCheckVerdict::CannotCheck(
+                    "the answer does not fit, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
+                )
+            }
+            _ if is_refuted && self.has_same_prompt => ModelCheckVerdict::Refused,
+            _ if is_refuted => ModelCheckVerdict::CannotCheck(
                 "the answer does not fit, but this engine renders the prompt differently than the writer did",
             ),
             Self { tokens: 0, is_complete: true, .. } => {
-                CheckVerdict::CannotCheck("the model could choose none of the tokens freely")
+                ModelCheckVerdict::CannotCheck("the model could choose none of the tokens freely")
             }
-            Self { is_complete: false, .. } => CheckVerdict::CannotCheck(
+            Self { is_complete: false, .. } => ModelCheckVerdict::CannotCheck(
                 "the tokens of a part of the answer cannot be recovered from its text",
             ),
-            _ => CheckVerdict::Accepted,
+            _ => ModelCheckVerdict::Accepted,
         }
     }
 }

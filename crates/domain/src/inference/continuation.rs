@@ -7,8 +7,8 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use serde::{Deserialize, Serialize};
 
 use crate::inference::answer::ServerError;
-use crate::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
-use crate::inference::tools::AnswerFormat;
+use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use crate::inference::tools::StructuredOutputFormat;
 use crate::inference::{AnswerChunk, BackendError, InferenceRequest, Tier, TimeoutStage};
 
 /// Maximum consecutive interruptions of a stream without a new token. The request then fails, since it may be what
@@ -110,7 +110,7 @@ impl InferenceRequest {
     ///
     /// Other answers are hard to resume: only some engines can resume a grammar, and log probabilities arrive at the
     /// end.
-    pub fn is_plain_text(&self) -> bool {
+    pub fn expects_plain_text_output(&self) -> bool {
         let is_text = self.form != InferenceRequestKind::Decision && !self.form.is_encoder_task();
         self.format.is_none() && self.logprobs.is_none() && is_text
     }
@@ -120,8 +120,8 @@ impl InferenceRequest {
     ///
     /// llama.cpp advances only a chat's JSON schema over the prefill, and restarts any other grammar.
     pub fn is_resumable_by_prefill(&self) -> bool {
-        let is_grammar = matches!(self.format.as_deref(), Some(AnswerFormat::Grammar(_)));
-        self.is_plain_text()
+        let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
+        self.expects_plain_text_output()
             || self.form == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
     }
 
@@ -142,7 +142,7 @@ impl InferenceRequest {
     pub fn with_prefix_as_prefill(mut self, prefix_tokens: usize) -> Self {
         let Some(prefix) = &self.prefix else { return self };
         if self.form == InferenceRequestKind::Chat && self.prompt_role != Role::Assistant {
-            let last = self.messages().last().map(ChatTurn::from);
+            let last = self.messages().last().map(ChatMessage::from);
             self.history.extend(last);
             (self.prompt, self.prompt_role) = (String::new(), Role::Assistant);
             (self.call_id, self.images) = (None, Vec::new());
@@ -155,7 +155,7 @@ impl InferenceRequest {
 
 /// Filter that strips text the caller already has from a backend's regenerated output.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RepeatedTextFilter {
+pub struct AlreadySentTextFilter {
     expected: String,
     /// Number of bytes of the already sent text (`expected`) that the backend has regenerated so far.
     matched: usize,
@@ -167,7 +167,7 @@ pub struct RepeatedTextFilter {
 #[error("the regenerated text differs from what was already sent")]
 pub struct RegeneratedTextMismatch;
 
-impl RepeatedTextFilter {
+impl AlreadySentTextFilter {
     /// Creates a filter that requires the backend to regenerate all of `text` first, as in a replayed request.
     pub fn require_repeat_of(text: &str) -> Self {
         Self { expected: text.to_owned(), matched: 0, is_required: true }
@@ -183,7 +183,10 @@ impl RepeatedTextFilter {
     ///
     /// # Errors
     /// When `chunk` differs from required text.
-    pub fn strip(&mut self, mut chunk: String) -> Result<String, RegeneratedTextMismatch> {
+    pub fn strip_already_sent(
+        &mut self,
+        mut chunk: String,
+    ) -> Result<String, RegeneratedTextMismatch> {
         let same = chunk.chars().zip(self.expected[self.matched..].chars());
         let bytes: usize = same.take_while(|(a, b)| a == b).map(|(it, _)| it.len_utf8()).sum();
         chunk.drain(..bytes);
@@ -226,7 +229,7 @@ pub struct AnswerSegment {
 
 impl BackendError {
     /// Whether an answer may be continued after this error: the backend is at fault, not the request or the text.
-    pub const fn is_interruption(&self) -> bool {
+    pub const fn allows_stream_failover(&self) -> bool {
         matches!(
             self,
             Self::Unavailable(_)
@@ -279,7 +282,7 @@ impl StreamTranscript {
 
     /// Whether `producer` at `backend` may continue the answer. Its model must have the same digest as the model that
     /// began the answer or, if that digest is unknown, the same name and backend.
-    pub fn accepts_producer(&self, backend: &str, producer: &ModelAndEngineId) -> bool {
+    pub fn can_continue_with_model(&self, backend: &str, producer: &ModelAndEngineId) -> bool {
         let Some(first) = self.parts.first().filter(|_| !self.sent.is_empty()) else { return true };
         match &first.producer.model_digest {
             _ if self.parts.len() > PARTS_MAX => false,
@@ -313,7 +316,7 @@ impl StreamTranscript {
     }
 
     /// Whether the interrupted answer may be resumed again, that is, the failover limit is not reached.
-    pub fn may_continue(&self) -> bool {
+    pub fn is_within_failover_limit(&self) -> bool {
         self.stalls + 1 < STALLS_MAX && (1..PARTS_MAX).contains(&self.parts.len())
     }
 
@@ -370,7 +373,8 @@ mod tests {
             (None, "a", None, true),
             (None, "b", None, false),
         ] {
-            let accepts = begun(first).accepts_producer(backend, &part(backend, next).producer);
+            let accepts =
+                begun(first).can_continue_with_model(backend, &part(backend, next).producer);
             assert_eq!(accepts, is_accepted, "{first:?} {backend} {next:?}");
         }
     }
@@ -380,11 +384,11 @@ mod tests {
         let mut transcript = begun(Some("1"));
         for _ in 0..100 {
             transcript.begin_segment(part("a", Some("1")));
-            assert!(transcript.may_continue());
+            assert!(transcript.is_within_failover_limit());
             transcript.push(&AnswerChunk::Reasoning("hm".into()));
         }
         (0..STALLS_MAX).for_each(|_| _ = transcript.begin_segment(part("a", Some("1"))));
-        assert!(!transcript.may_continue());
+        assert!(!transcript.is_within_failover_limit());
     }
 
     #[test]
@@ -398,22 +402,22 @@ mod tests {
         let request = raw.validate(&RequestLimits::default()).unwrap();
         let next = begun(Some("1")).continuation_request(&request).with_prefix_as_prefill(3);
         assert_eq!((next.prompt.as_str(), next.prompt_role), ("Well. So", Role::Assistant));
-        assert_eq!(next.history, [ChatTurn::user("why?")]);
+        assert_eq!(next.history, [ChatMessage::user("why?")]);
         assert_eq!((next.model.as_deref(), next.max_tokens), (Some("m"), 509));
     }
 
     #[test]
     fn a_replay_that_differs_or_ends_early_is_refused() {
         assert_eq!(
-            RepeatedTextFilter::require_repeat_of("abc").strip("abd".into()),
+            AlreadySentTextFilter::require_repeat_of("abc").strip_already_sent("abd".into()),
             Err(RegeneratedTextMismatch)
         );
         assert_eq!(
-            RepeatedTextFilter::require_repeat_of("abc").finish(),
+            AlreadySentTextFilter::require_repeat_of("abc").finish(),
             Err(RegeneratedTextMismatch)
         );
         assert_eq!(
-            RepeatedTextFilter::drop_if_repeated("\n\n").strip("\nb".into()),
+            AlreadySentTextFilter::drop_if_repeated("\n\n").strip_already_sent("\nb".into()),
             Ok("b".into())
         );
     }
@@ -423,8 +427,8 @@ mod tests {
         fn a_replay_adds_exactly_the_rest(pieces in vec("[a \u{e9}\u{1f600}]{1,4}", 1..9), cut: prop::sample::Index) {
             let whole = pieces.concat();
             let mut text: String = whole.chars().take(cut.index(whole.chars().count() + 1)).collect();
-            let mut overlap = RepeatedTextFilter::require_repeat_of(&text);
-            text.extend(pieces.into_iter().map(|piece| overlap.strip(piece).unwrap()));
+            let mut overlap = AlreadySentTextFilter::require_repeat_of(&text);
+            text.extend(pieces.into_iter().map(|piece| overlap.strip_already_sent(piece).unwrap()));
             prop_assert_eq!((overlap.finish(), text), (Ok(()), whole));
         }
     }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::inference::InferenceRequest;
-use crate::inference::egress::{TextEditFn, edit_json_text};
+use crate::inference::egress::{TextEditFn, edit_strings_in_serialized_json};
 use crate::inference::image::Image;
 use crate::inference::tools::ToolCall;
 
@@ -90,7 +90,7 @@ impl Role {
 
 /// An owned chat message of any role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChatTurn {
+pub struct ChatMessage {
     role: Role,
     text: String,
     calls: Vec<ToolCall>,
@@ -100,7 +100,7 @@ pub struct ChatTurn {
     reasoning: String,
 }
 
-impl ChatTurn {
+impl ChatMessage {
     /// Creates a system message.
     pub fn system(text: impl Into<String>) -> Self {
         Self::from_role_and_text(Role::System, text)
@@ -158,10 +158,12 @@ impl ChatTurn {
     }
 
     /// Calls `edit` for every text of the message; see [`InferenceRequest::for_each_outbound_text_mut`].
-    pub(super) fn edit_texts(&mut self, edit: &mut TextEditFn<'_>) {
+    pub(super) fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
         edit(None, &mut self.text);
         edit(None, &mut self.reasoning);
-        self.calls.iter_mut().for_each(|call| edit_json_text(&mut call.arguments, edit));
+        self.calls
+            .iter_mut()
+            .for_each(|call| edit_strings_in_serialized_json(&mut call.arguments, edit));
     }
 
     fn from_role_and_text(role: Role, text: impl Into<String>) -> Self {
@@ -185,12 +187,12 @@ impl ChatTurn {
     }
 
     /// The assistant's tool calls.
-    pub fn calls(&self) -> &[ToolCall] {
+    pub fn tool_calls(&self) -> &[ToolCall] {
         &self.calls
     }
 
     /// Id of the tool call that this message is the result of.
-    pub fn call_id(&self) -> Option<&str> {
+    pub fn tool_call_id(&self) -> Option<&str> {
         self.call_id.as_deref()
     }
 
@@ -230,20 +232,20 @@ impl<'r> ChatMessageRef<'r> {
     }
 }
 
-impl<'r> From<&'r ChatTurn> for ChatMessageRef<'r> {
-    fn from(turn: &'r ChatTurn) -> Self {
+impl<'r> From<&'r ChatMessage> for ChatMessageRef<'r> {
+    fn from(turn: &'r ChatMessage) -> Self {
         Self {
             role: turn.role,
             text: &turn.text,
             calls: &turn.calls,
-            call_id: turn.call_id(),
+            call_id: turn.tool_call_id(),
             images: &turn.images,
             reasoning: &turn.reasoning,
         }
     }
 }
 
-impl From<ChatMessageRef<'_>> for ChatTurn {
+impl From<ChatMessageRef<'_>> for ChatMessage {
     fn from(message: ChatMessageRef<'_>) -> Self {
         let call_id = message.call_id.map(str::to_owned);
         let (calls, images) = (message.calls.to_vec(), message.images.to_vec());
@@ -258,24 +260,24 @@ pub struct Conversation {
     /// The leading system messages, joined by empty lines.
     pub system: Option<String>,
     /// Messages between the system prompt and the last message.
-    pub history: Vec<ChatTurn>,
+    pub history: Vec<ChatMessage>,
     /// The last message, of any role. The answer follows it, or continues it if it is the assistant's.
-    pub prompt: ChatTurn,
+    pub prompt: ChatMessage,
 }
 
 impl Conversation {
     /// Splits messages into system prompt, history and last message; `None` if there are none.
     ///
     /// Trailing blank assistant messages are dropped: there is nothing to continue.
-    pub fn from_messages(mut messages: Vec<ChatTurn>) -> Option<Self> {
-        let is_blank = |it: &mut ChatTurn| {
+    pub fn from_messages(mut messages: Vec<ChatMessage>) -> Option<Self> {
+        let is_blank = |it: &mut ChatMessage| {
             it.role == Role::Assistant && it.text.trim().is_empty() && it.calls.is_empty()
         };
         while messages.len() > 1 && messages.pop_if(is_blank).is_some() {}
         let prompt = messages.pop()?;
         let instructions = messages.iter().take_while(|message| message.role == Role::System);
         let history = messages.split_off(instructions.count());
-        let system: Vec<&str> = messages.iter().map(ChatTurn::text).collect();
+        let system: Vec<&str> = messages.iter().map(ChatMessage::text).collect();
         let system = (!system.is_empty()).then(|| system.join(EMPTY_LINE));
         Some(Self { system, history, prompt })
     }
@@ -352,7 +354,7 @@ impl InferenceRequest {
         if self.history.is_empty() {
             return Ok(None);
         }
-        let turn = |turn: &ChatTurn| {
+        let turn = |turn: &ChatMessage| {
             let mut json = json!({ "role": turn.role.as_str(), "text": turn.text });
             if !turn.calls.is_empty() {
                 json["calls"] = turn.calls.iter().map(ToolCall::to_json).collect();
@@ -381,7 +383,7 @@ mod tests {
     use super::*;
     use crate::inference::request::{RawInferenceRequest, RequestLimits};
 
-    fn request(history: Vec<ChatTurn>) -> InferenceRequest {
+    fn request(history: Vec<ChatMessage>) -> InferenceRequest {
         let raw = RawInferenceRequest {
             prompt: "and then?".into(),
             system: Some("be brief".into()),
@@ -393,8 +395,11 @@ mod tests {
 
     #[test]
     fn messages_come_in_the_order_in_which_they_were_said() {
-        let request =
-            request(vec![ChatTurn::user("why?"), ChatTurn::assistant("so."), ChatTurn::user("")]);
+        let request = request(vec![
+            ChatMessage::user("why?"),
+            ChatMessage::assistant("so."),
+            ChatMessage::user(""),
+        ]);
         let said: Vec<_> = request.messages().map(|it| (it.role.as_str(), it.text)).collect();
         let expected = [
             ("system", "be brief"),
@@ -414,13 +419,13 @@ mod tests {
         assert_eq!(digest(vec![]), None);
         let turns = b"inference-history-v1:[{\"role\":\"user\",\"text\":\"a\"},\
                       {\"role\":\"assistant\",\"text\":\"\xc3\xa9\\n\"}]";
-        let known = digest(vec![ChatTurn::user("a"), ChatTurn::assistant("\u{e9}\n")]);
+        let known = digest(vec![ChatMessage::user("a"), ChatMessage::assistant("\u{e9}\n")]);
         assert_eq!(known, Some(domain_separated_digest(turns)));
         for other in [
-            vec![ChatTurn::user("a"), ChatTurn::user("\u{e9}\n")],
-            vec![ChatTurn::assistant("\u{e9}\n"), ChatTurn::user("a")],
-            vec![ChatTurn::user("a\u{e9}\n"), ChatTurn::assistant("")],
-            vec![ChatTurn::user("a")],
+            vec![ChatMessage::user("a"), ChatMessage::user("\u{e9}\n")],
+            vec![ChatMessage::assistant("\u{e9}\n"), ChatMessage::user("a")],
+            vec![ChatMessage::user("a\u{e9}\n"), ChatMessage::assistant("")],
+            vec![ChatMessage::user("a")],
         ] {
             assert_ne!(digest(other), known);
         }
@@ -428,8 +433,9 @@ mod tests {
 
     #[test]
     fn a_conversation_is_its_instructions_its_history_and_its_last_message() {
-        let (system, user, assistant) = (ChatTurn::system, ChatTurn::user, ChatTurn::assistant);
-        let of = |messages: &[ChatTurn]| {
+        let (system, user, assistant) =
+            (ChatMessage::system, ChatMessage::user, ChatMessage::assistant);
+        let of = |messages: &[ChatMessage]| {
             let found = Conversation::from_messages(messages.to_vec()).unwrap();
             (found.system, found.history, found.prompt)
         };
@@ -459,7 +465,7 @@ mod tests {
 
     #[test]
     fn a_history_in_which_nothing_was_said_has_no_text() {
-        assert_eq!(request(vec![ChatTurn::assistant(" \n")]).history_text(), None);
-        assert!(request(vec![ChatTurn::assistant(" \n")]).history_digest().unwrap().is_some());
+        assert_eq!(request(vec![ChatMessage::assistant(" \n")]).history_text(), None);
+        assert!(request(vec![ChatMessage::assistant(" \n")]).history_digest().unwrap().is_some());
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::InferenceRequestKind;
-use crate::inference::tools::{AnswerFormat, ToolCall};
+use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
 /// Whether a host is on this machine or in a private network: RFC 1918, 4193 and 6598 (as Tailscale), link-local, a name
 /// without dots, or one under a domain that is reserved for such networks.
@@ -47,13 +47,13 @@ pub fn may_restore_secrets(call: &ToolCall, allowed: &[String]) -> bool {
         // Another `shell` could be any program.
         call.name == "exec_command"
             && arguments.get("shell").is_none()
-            && arguments["cmd"].as_str().is_some_and(is_patch_command)
+            && arguments["cmd"].as_str().is_some_and(is_literal_apply_patch_command)
     };
     is_allowed(&call.name) || is_allowed("apply_patch") && only_patches()
 }
 
 /// Whether the command is exactly `apply_patch <<'END'` with one here-document, in which the shell expands nothing.
-fn is_patch_command(command: &str) -> bool {
+fn is_literal_apply_patch_command(command: &str) -> bool {
     let mut lines = command.trim_end().split('\n');
     let end = lines.next().and_then(|it| it.strip_prefix("apply_patch <<'")?.strip_suffix('\''));
     let end = end.filter(|it| {
@@ -78,7 +78,7 @@ impl InferenceRequest {
     /// and tool names.
     pub fn for_each_outbound_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
         if self.form.is_encoder_task() || self.form == InferenceRequestKind::Decision {
-            edit_json_text(&mut self.prompt, edit);
+            edit_strings_in_serialized_json(&mut self.prompt, edit);
         } else {
             edit(None, &mut self.prompt);
         }
@@ -88,15 +88,17 @@ impl InferenceRequest {
         {
             edit(None, text);
         }
-        self.history.iter_mut().for_each(|turn| turn.edit_texts(edit));
+        self.history.iter_mut().for_each(|turn| turn.for_each_text_mut(edit));
         for tool in self.tools.iter_mut().flat_map(|it| &mut it.tools) {
             tool.description.iter_mut().for_each(|text| edit(None, text));
             edit_json_strings(None, &mut tool.parameters, edit);
         }
         match self.format.as_deref_mut() {
-            Some(AnswerFormat::JsonSchema(schema)) => edit_json_strings(None, schema, edit),
-            Some(AnswerFormat::Grammar(grammar)) => edit(None, grammar),
-            Some(AnswerFormat::JsonObject) | None => {}
+            Some(StructuredOutputFormat::JsonSchema(schema)) => {
+                edit_json_strings(None, schema, edit)
+            }
+            Some(StructuredOutputFormat::Grammar(grammar)) => edit(None, grammar),
+            Some(StructuredOutputFormat::JsonObject) | None => {}
         }
         for turn in self.anthropic.iter_mut().flat_map(|it| it.turns.values_mut()) {
             // An edit would break the signature.
@@ -110,7 +112,7 @@ impl InferenceRequest {
 }
 
 /// Edits the strings in a JSON text, or the whole text if it is not JSON. Unchanged JSON keeps its formatting.
-pub fn edit_json_text(text: &mut String, edit: &mut TextEditFn<'_>) {
+pub fn edit_strings_in_serialized_json(text: &mut String, edit: &mut TextEditFn<'_>) {
     let Ok(before) = serde_json::from_str::<Value>(text) else { return edit(None, text) };
     let mut after = before.clone();
     edit_json_strings(None, &mut after, edit);
@@ -156,7 +158,7 @@ impl ToolCall {
     /// The tool's name and the decoded argument values, one per line, for the gates.
     pub fn gate_input_text(&self) -> String {
         let mut all = self.name.clone();
-        edit_json_text(&mut self.arguments.clone(), &mut |key, text| {
+        edit_strings_in_serialized_json(&mut self.arguments.clone(), &mut |key, text| {
             all.extend(["\n", key_value_for_secret_scan(key, text).as_ref().unwrap_or(text)])
         });
         all

@@ -314,7 +314,7 @@ impl InferenceError {
     /// Redacts the error for a key holder or a member: removes addresses, file paths, and models that are not in
     /// `allowed` (`None` allows all).
     #[must_use]
-    pub fn redacted(mut self, allowed: Option<&[String]>) -> Self {
+    pub fn without_internal_details(mut self, allowed: Option<&[String]>) -> Self {
         match &mut self {
             Self::Unavailable(reason)
             | Self::PoolUnavailable(reason)

@@ -18,9 +18,9 @@ const TOOLS_TOKENS: usize = 60;
 const TOOL_TOKENS: usize = 15;
 
 /// Estimates the input tokens of a request: all messages, the tools and the template overhead.
-pub fn prompt_tokens(request: &InferenceRequest) -> usize {
+pub fn estimate_prompt_tokens(request: &InferenceRequest) -> usize {
     if let Some(task) = EmbedOrRerankInput::from_request(request) {
-        return encoder_task_tokens(&task, usize::MAX);
+        return estimate_embed_or_rerank_tokens(&task, usize::MAX);
     }
     let calls: usize =
         request.messages().map(|message| estimate_tool_call_tokens(message.calls)).sum();
@@ -44,7 +44,7 @@ pub fn prompt_tokens(request: &InferenceRequest) -> usize {
         + request.suffix.as_deref().map_or(0, estimate_text_tokens)
 }
 
-/// Estimates the tokens of the already generated text that a request continues, which [`prompt_tokens`] does not
+/// Estimates the tokens of the already generated text that a request continues, which [`estimate_prompt_tokens`] does not
 /// include.
 pub fn estimate_answer_prefix_tokens(request: &InferenceRequest) -> usize {
     request
@@ -55,7 +55,7 @@ pub fn estimate_answer_prefix_tokens(request: &InferenceRequest) -> usize {
 
 /// Estimates the input tokens of an embedding or rerank request, with each input truncated to `context_tokens`. The query
 /// counts once per input.
-pub fn encoder_task_tokens(task: &EmbedOrRerankInput, context_tokens: usize) -> usize {
+pub fn estimate_embed_or_rerank_tokens(task: &EmbedOrRerankInput, context_tokens: usize) -> usize {
     let each = MESSAGE_TOKENS + task.query.as_deref().map_or(0, estimate_text_tokens);
     task.inputs.iter().map(|input| context_tokens.min(each + estimate_text_tokens(input))).sum()
 }
@@ -76,7 +76,7 @@ pub fn estimate_tool_call_tokens(calls: &[ToolCall]) -> usize {
 }
 
 /// Upper bound on the tokens of an answer: one per byte, plus the markup of the tool calls.
-pub fn answer_tokens_max(text: &str, calls: &[ToolCall]) -> usize {
+pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
     let call = |it: &ToolCall| it.name.len() + it.arguments.len() + TOOL_TOKENS;
     text.len() + calls.iter().map(call).sum::<usize>() + 1
 }
@@ -110,12 +110,12 @@ fn estimate_text_tokens(text: &str) -> usize {
 }
 
 /// Upper bound on the input tokens of a request: one per byte, plus twice the estimate to cover the template.
-pub fn prompt_tokens_max(request: &InferenceRequest) -> usize {
+pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
     let texts = request.messages().map(|it| it.text.len() + it.reasoning.len());
     let calls =
         request.messages().flat_map(|message| message.calls).map(|call| call.arguments.len());
     let tools = request.tools.iter().map(|tools| tools.tool_definitions_text().len());
-    2 * prompt_tokens(request)
+    2 * estimate_prompt_tokens(request)
         + texts
             .chain(calls)
             .chain(tools)
@@ -135,7 +135,7 @@ mod tests {
             inputs: vec!["word ".repeat(500); 3],
             truncate: true,
         };
-        assert_eq!(encoder_task_tokens(&task, 256), 3 * 256);
+        assert_eq!(estimate_embed_or_rerank_tokens(&task, 256), 3 * 256);
     }
 
     #[test]

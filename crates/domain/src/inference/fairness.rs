@@ -54,14 +54,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::inference::admission::{AdmissionController, AdmissionOutcome, AdmissionRules};
+    use crate::inference::admission::{AdmissionController, AdmissionLimits, AdmissionOutcome};
 
     proptest! {
         #[test]
         fn clients_that_always_wait_get_time_by_their_priority_however_long_their_requests_are(
             clients in prop::collection::vec((1.0..3.0_f64, 1..=3_u8), 2..4),
         ) {
-            let mut door = AdmissionController::new(AdmissionRules { parallel: 1, waiting_max: 8 });
+            let mut door = AdmissionController::new(AdmissionLimits { parallel: 1, waiting_max: 8 });
             let (mut shares, mut waiting, mut had) = (RecentClientUsage::default(), HashMap::new(), vec![0.0; clients.len()]);
             let addr = |who: usize| ClientIdentity::V6(who as u64);
             let mut coming: Vec<_> = [0].into_iter().chain(0..clients.len()).collect();

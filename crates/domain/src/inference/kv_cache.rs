@@ -117,7 +117,7 @@ impl KvScheduler {
     }
 
     /// Whether a sequence was preempted or cancelled, and so has to stop generating.
-    pub fn is_stopping(&self, id: SequenceId) -> bool {
+    pub fn is_preempted_or_cancelled(&self, id: SequenceId) -> bool {
         self.sequences.iter().any(|it| it.id == id && it.is_stopping)
     }
 
@@ -128,7 +128,7 @@ impl KvScheduler {
     }
 
     /// Counts one generated token. Returns whether a sequence was preempted.
-    pub fn add_token(&mut self, id: SequenceId) -> bool {
+    pub fn record_generated_token(&mut self, id: SequenceId) -> bool {
         self.update_sequence(id, |sequence| sequence.generated += 1);
         self.preempt_if_over_capacity()
     }
@@ -307,8 +307,8 @@ mod tests {
         let mut cache = KvScheduler::new(512, 4);
         let [old, young] = [0, 1].map(|at| cache.enqueue(request(at, 100, usize::MAX)));
         assert!(cache.assignment(young).is_some());
-        while !cache.add_token(old) && !cache.add_token(young) {}
-        assert_eq!([old, young].map(|id| cache.is_stopping(id)), [false, true]);
+        while !cache.record_generated_token(old) && !cache.record_generated_token(young) {}
+        assert_eq!([old, young].map(|id| cache.is_preempted_or_cancelled(id)), [false, true]);
         cache.release(young);
         let again = cache.enqueue(request(1, 100, usize::MAX));
         assert_eq!(cache.assignment(again), None, "it would only be preempted again");
@@ -326,7 +326,7 @@ mod tests {
             });
             let SlotAssignment { slot, may_reuse_cache } = cache.assignment(id).unwrap();
             if generates {
-                cache.add_token(id);
+                cache.record_generated_token(id);
             }
             cache.release(id);
             (slot, may_reuse_cache)
@@ -353,13 +353,13 @@ mod tests {
     }
     for _ in 0..20_000 {
     open.retain_mut(|(id, request, generated)| {
-    if cache.is_stopping(*id) {
+    if cache.is_preempted_or_cancelled(*id) {
     assert!(request.is_preemptible);
     cache.release(*id);
     (*id, *generated) = (cache.enqueue(request.clone()), 0);
     } else if cache.assignment(*id).is_some() {
     *generated += 1;
-    cache.add_token(*id);
+    cache.record_generated_token(*id);
     }
     let is_done = *generated == request.max_tokens.min(512 - request.prompt_tokens);
     if is_done {

@@ -45,7 +45,7 @@ impl ModelMemoryBudget {
     ///
     /// Weights that fit the GPU stay there whole, and the cache gets the rest. Otherwise the cache gets up to a quarter
     /// of the memory that it is in, and llama.cpp offloads the layers that still fit.
-    pub fn context_tokens(
+    pub fn choose_context_length(
         self,
         weights_bytes: u64,
         kv_bytes_per_token: u64,
@@ -102,7 +102,7 @@ mod tests {
             (cpu, 12, 1 << 18, CONTEXT_MIN),
         ] {
             assert_eq!(
-                memory.context_tokens(weights * GIB, TOKEN_BYTES, trained),
+                memory.choose_context_length(weights * GIB, TOKEN_BYTES, trained),
                 expected,
                 "{weights} GiB"
             );

@@ -8,10 +8,10 @@ use bizra_proof::question::{Question, QuestionMessage, QuestionTool, Salt};
 use serde_json::{Map, Value, json};
 
 use crate::inference::continuation::AnswerPrefix;
-use crate::inference::conversation::{ChatMessageRef, ChatTurn, InferenceRequestKind, Role};
+use crate::inference::conversation::{ChatMessage, ChatMessageRef, InferenceRequestKind, Role};
 use crate::inference::request::{RawInferenceRequest, RequestLimits};
-use crate::inference::tools::{AnswerFormat, Tool, ToolCall, ToolChoice};
-use crate::inference::{FinishReason, GenerationResult, InferenceRequest, Sampling};
+use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
+use crate::inference::{FinishReason, GenerationResult, InferenceRequest, SamplingParams};
 
 /// Payload fields with which earlier versions identified a request, besides `prompt_hash`.
 const UNSALTED_FIELDS: [&str; 6] =
@@ -54,9 +54,9 @@ impl InferenceRequest {
         };
         let (grammar, schema) = match self.format.as_deref() {
             None => (None, None),
-            Some(AnswerFormat::Grammar(grammar)) => (Some(grammar.clone()), None),
-            Some(AnswerFormat::JsonObject) => (None, Some(String::new())),
-            Some(AnswerFormat::JsonSchema(schema)) => (None, Some(schema.to_string())),
+            Some(StructuredOutputFormat::Grammar(grammar)) => (Some(grammar.clone()), None),
+            Some(StructuredOutputFormat::JsonObject) => (None, Some(String::new())),
+            Some(StructuredOutputFormat::JsonSchema(schema)) => (None, Some(schema.to_string())),
         };
         let tools = self.tools.as_deref();
         Question {
@@ -75,8 +75,8 @@ impl InferenceRequest {
     }
 
     /// Returns a payload with the fields that describe this request: its hash, kind and parameters.
-    pub fn to_payload(&self) -> AnswerPayload {
-        let Sampling {
+    pub fn to_answer_payload(&self) -> AnswerPayload {
+        let SamplingParams {
             temperature,
             top_p,
             seed,
@@ -89,12 +89,12 @@ impl InferenceRequest {
         } = self.sampling;
         let (prompt_hash, other) = match self.salt {
             Some(salt) => (self.to_question().salted_hash(salt), Map::new()),
-            None => self.unsalted_hashes(),
+            None => self.legacy_unsalted_hashes(),
         };
         AnswerPayload {
             prompt_hash,
             other,
-            form: self.signed_form(),
+            form: self.request_kind_for_envelope(),
             parameters: GenerationSettings {
                 max_tokens: self.max_tokens,
                 temperature,
@@ -119,13 +119,13 @@ impl InferenceRequest {
         }
     }
 
-    fn signed_form(&self) -> Option<String> {
+    fn request_kind_for_envelope(&self) -> Option<String> {
         (self.form != InferenceRequestKind::Chat).then(|| self.form.as_str().to_owned())
     }
 
     /// Returns the `prompt_hash` and the other hashes of earlier versions, which their envelopes have and their nodes
     /// expect.
-    fn unsalted_hashes(&self) -> (String, Map<String, Value>) {
+    fn legacy_unsalted_hashes(&self) -> (String, Map<String, Value>) {
         let hash = |text: &str| domain_separated_digest(text.as_bytes());
         let digests = [
             self.system.as_deref().map(hash),
@@ -145,7 +145,7 @@ impl InferenceRequest {
 
     /// Whether `payload` answers this request's question. A salted payload needs the right [`Self::salt`].
     pub fn is_answered_by(&self, payload: &AnswerPayload) -> bool {
-        if payload.form != self.signed_form() {
+        if payload.form != self.request_kind_for_envelope() {
             return false;
         }
         if payload.is_salted() {
@@ -153,7 +153,7 @@ impl InferenceRequest {
                 .salt
                 .is_some_and(|salt| self.to_question().salted_hash(salt) == payload.prompt_hash);
         }
-        let (prompt_hash, others) = self.unsalted_hashes();
+        let (prompt_hash, others) = self.legacy_unsalted_hashes();
         let field = |fields: &Map<String, Value>, name| {
             to_canonical_bytes(fields.get(name).unwrap_or(&Value::Null))
         };
@@ -168,7 +168,7 @@ impl InferenceRequest {
     ///
     /// # Errors
     /// A description of the problem, if the question or a parameter is invalid.
-    pub fn from_record(
+    pub fn from_payload_and_question(
         payload: &AnswerPayload,
         question: &Question,
         salt: Option<Salt>,
@@ -177,7 +177,7 @@ impl InferenceRequest {
             let role = Role::from_name(&it.role).ok_or("a message has an unknown role")?;
             let calls: Vec<ToolCall> = it.calls.iter().map(Into::into).collect();
             let (call_id, reasoning) = (it.call_id.as_deref(), it.reasoning.as_str());
-            Ok(ChatTurn::from(ChatMessageRef {
+            Ok(ChatMessage::from(ChatMessageRef {
                 calls: &calls,
                 call_id,
                 reasoning,
@@ -193,7 +193,7 @@ impl InferenceRequest {
                 parameters: parse(&it.parameters)?,
             })
         };
-        let mut history: Vec<ChatTurn> =
+        let mut history: Vec<ChatMessage> =
             question.messages.iter().map(turn).collect::<Result<_, String>>()?;
         let last = history.pop().ok_or("the question has no messages")?;
         // Not `from_messages`, which would join further system messages to the first.
@@ -207,7 +207,7 @@ impl InferenceRequest {
         let raw = RawInferenceRequest {
             prompt: last.text().to_owned(),
             prompt_role: last.role(),
-            call_id: last.call_id().map(str::to_owned),
+            call_id: last.tool_call_id().map(str::to_owned),
             system,
             history,
             suffix: question.suffix.clone(),
@@ -226,9 +226,9 @@ impl InferenceRequest {
             },
             parallel_tool_calls: question.parallel_tool_calls,
             format: match question.schema.as_deref() {
-                None => question.grammar.clone().map(AnswerFormat::Grammar),
-                Some("") => Some(AnswerFormat::JsonObject),
-                Some(schema) => Some(AnswerFormat::JsonSchema(parse(schema)?)),
+                None => question.grammar.clone().map(StructuredOutputFormat::Grammar),
+                Some("") => Some(StructuredOutputFormat::JsonObject),
+                Some(schema) => Some(StructuredOutputFormat::JsonSchema(parse(schema)?)),
             },
             max_tokens: i64::try_from(max_tokens).ok(),
             top_logprobs: settings.top_logprobs.map(i64::from),
@@ -295,7 +295,7 @@ impl From<&AnswerPayload> for GenerationResult {
 }
 
 /// Byte offset of the first difference between two texts; `None` if they are equal.
-pub fn first_difference(one: &str, other: &str) -> Option<usize> {
+pub fn first_differing_byte_offset(one: &str, other: &str) -> Option<usize> {
     let common = one.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
     (one.len().max(other.len()) > common).then_some(common)
 }
@@ -309,15 +309,15 @@ mod tests {
         let parameters = json!({ "properties": { "b": { "maximum": u64::MAX }, "a": {} } });
         let raw = RawInferenceRequest {
             tools: vec![Tool { name: "add".into(), description: None, parameters }],
-            format: Some(AnswerFormat::JsonObject),
+            format: Some(StructuredOutputFormat::JsonObject),
             temperature: Some(0.0),
             logit_bias: [(7, -1.0)].into(),
             stop: vec!["\n".into()],
             ..RawInferenceRequest::from_messages(vec![
-                ChatTurn::system("be brief"),
-                ChatTurn::user("why?"),
-                ChatTurn::assistant("").with_tool_calls(vec![call]).with_reasoning("hm"),
-                ChatTurn::tool_result("c", "3"),
+                ChatMessage::system("be brief"),
+                ChatMessage::user("why?"),
+                ChatMessage::assistant("").with_tool_calls(vec![call]).with_reasoning("hm"),
+                ChatMessage::tool_result("c", "3"),
             ])
             .unwrap()
         };
@@ -328,9 +328,13 @@ mod tests {
     fn a_request_is_rebuilt_from_its_record() {
         for salt in [None, Some(Salt([1; 16]))] {
             let original = request(salt);
-            let payload = original.to_payload();
+            let payload = original.to_answer_payload();
             assert_eq!(
-                InferenceRequest::from_record(&payload, &original.to_question(), salt),
+                InferenceRequest::from_payload_and_question(
+                    &payload,
+                    &original.to_question(),
+                    salt
+                ),
                 Ok(original.clone())
             );
             assert!(original.is_answered_by(&payload));
@@ -349,7 +353,7 @@ mod tests {
 
     #[test]
     fn a_salted_hash_confirms_nothing_without_its_salt() {
-        let payload = request(Some(Salt([1; 16]))).to_payload();
+        let payload = request(Some(Salt([1; 16]))).to_answer_payload();
         assert!(payload.other.is_empty());
         assert!(
             !request(None).is_answered_by(&payload)
@@ -359,7 +363,8 @@ mod tests {
 
     #[test]
     fn the_first_difference_may_be_the_end_of_one_text() {
-        let found = [("ab", "ab"), ("ab", "ac"), ("a", "ab")].map(|(a, b)| first_difference(a, b));
+        let found = [("ab", "ab"), ("ab", "ac"), ("a", "ab")]
+            .map(|(a, b)| first_differing_byte_offset(a, b));
         assert_eq!(found, [None, Some(1), Some(1)]);
     }
 }

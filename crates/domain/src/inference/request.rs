@@ -5,16 +5,16 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use crate::inference::anthropic::AnthropicOptions;
+use crate::inference::anthropic::AnthropicRequestOptions;
 use crate::inference::continuation::AnswerPrefix;
-use crate::inference::conversation::{ChatTurn, Conversation, InferenceRequestKind, Role};
+use crate::inference::conversation::{ChatMessage, Conversation, InferenceRequestKind, Role};
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsOptions, TOP_LOGPROBS_MAX};
 use crate::inference::route::PromptComplexity;
 use crate::inference::schema::{SCHEMA_PARTS_MAX, exceeds_schema_size_limit};
 use crate::inference::task::{EmbedOrRerankInput, INPUTS_MAX, QUERY_BYTES_MAX};
-use crate::inference::tools::{AnswerFormat, Tool, ToolCallingOptions, ToolChoice};
-use crate::inference::{InferenceRequest, ModelLoadOptions, Sampling, Tier, UnknownTier};
+use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCallingOptions, ToolChoice};
+use crate::inference::{InferenceRequest, ModelLoadOptions, SamplingParams, Tier, UnknownTier};
 
 /// Maximum number of messages in a conversation history. High enough for long coding-agent sessions, while bounding the
 /// cost of rendering the chat template (a few hundred template instructions per message).
@@ -96,11 +96,11 @@ pub struct RawInferenceRequest {
     pub never_external: bool,
     /// Options for a backend with Anthropic's API.
     #[serde(skip)]
-    pub anthropic: Option<Box<AnthropicOptions>>,
+    pub anthropic: Option<Box<AnthropicRequestOptions>>,
     /// System prompt.
     pub system: Option<String>,
     /// Messages between the system prompt and the prompt, oldest first.
-    pub history: Vec<ChatTurn>,
+    pub history: Vec<ChatMessage>,
     /// Kind of request, such as chat, fill-in-the-middle, embedding or rerank.
     pub form: InferenceRequestKind,
     /// Tools that the model may call.
@@ -110,7 +110,7 @@ pub struct RawInferenceRequest {
     /// Whether one answer may contain several tool calls.
     pub parallel_tool_calls: Option<bool>,
     /// Required format of the answer (structured output).
-    pub format: Option<AnswerFormat>,
+    pub format: Option<StructuredOutputFormat>,
     /// Maximum number of tokens to generate; a negative value means the node's maximum.
     pub max_tokens: Option<i64>,
     /// Number of most likely tokens to list per position; `None` disables log probabilities.
@@ -309,16 +309,16 @@ impl RawInferenceRequest {
     ///
     /// # Errors
     /// When there are none, and when the last one calls tools whose results are missing.
-    pub fn from_messages(messages: Vec<ChatTurn>) -> Result<Self, RequestError> {
+    pub fn from_messages(messages: Vec<ChatMessage>) -> Result<Self, RequestError> {
         let Conversation { system, history, prompt } =
             Conversation::from_messages(messages).ok_or(RequestError::NoMessages)?;
-        if !prompt.calls().is_empty() {
+        if !prompt.tool_calls().is_empty() {
             return Err(RequestError::MissingToolResults);
         }
         Ok(Self {
             prompt: prompt.text().to_owned(),
             prompt_role: prompt.role(),
-            call_id: prompt.call_id().map(str::to_owned),
+            call_id: prompt.tool_call_id().map(str::to_owned),
             images: prompt.images().to_vec(),
             system,
             history,
@@ -341,7 +341,7 @@ impl RawInferenceRequest {
         let mut before = self
             .history
             .iter()
-            .map(ChatTurn::text)
+            .map(ChatMessage::text)
             .chain(self.system.as_deref())
             .chain(suffix.as_deref());
         // An empty prompt is allowed if there is other context.
@@ -355,7 +355,7 @@ impl RawInferenceRequest {
         let others: usize = others.map(|text| text.chars().count()).sum();
         let prefix =
             self.prefix.iter().flat_map(|it| it.text.chars().chain(it.thoughts.chars())).count();
-        let history = self.history.iter().map(ChatTurn::char_count).sum::<usize>() + prefix;
+        let history = self.history.iter().map(ChatMessage::char_count).sum::<usize>() + prefix;
         let told = tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
         let (chars, chars_max) = (others + history + told, limits.prompt_chars_max);
         // Task inputs are processed one by one; only the body size limits their sum.
@@ -380,11 +380,11 @@ impl RawInferenceRequest {
         }
         let asked_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
         let asked =
-            self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatTurn::text);
+            self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
         let turns = asked.chain([self.prompt.as_str()]);
         let complexity =
             turns.map(|text| PromptComplexity::estimate(text, asked_tokens.unwrap_or(0))).max();
-        if let Some(fault) = self.format.as_ref().and_then(AnswerFormat::schema_error) {
+        if let Some(fault) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
             return Err(RequestError::Format(fault));
         }
         let logprobs = validate_logprobs(self.top_logprobs, self.has_prompt_logprobs)?;
@@ -403,7 +403,7 @@ impl RawInferenceRequest {
                 asked => resolve_max_tokens(asked, limits)?,
             },
             logprobs,
-            sampling: Sampling {
+            sampling: SamplingParams {
                 temperature: check_range("temperature", self.temperature, 0.0..=2.0)?,
                 top_p: check_range("top_p", self.top_p, 0.0..=1.0)?,
                 seed: validate_seed(self.seed)?,
@@ -683,7 +683,7 @@ mod tests {
                 .validate(&RequestLimits::default())
                 .is_ok()
         );
-        let history = vec![ChatTurn::user("hi"), ChatTurn::assistant("hello")];
+        let history = vec![ChatMessage::user("hi"), ChatMessage::assistant("hello")];
         assert!(
             RawInferenceRequest { history, ..empty.clone() }
                 .validate(&RequestLimits::default())
@@ -698,9 +698,10 @@ mod tests {
         let complexity =
             |raw: RawInferenceRequest| raw.validate(&RequestLimits::default()).unwrap().complexity;
         assert_eq!(complexity(raw()), PromptComplexity::Simple);
-        let history = vec![ChatTurn::user("Explain gravity."), ChatTurn::assistant("It pulls.")];
+        let history =
+            vec![ChatMessage::user("Explain gravity."), ChatMessage::assistant("It pulls.")];
         assert_eq!(complexity(RawInferenceRequest { history, ..raw() }), PromptComplexity::Complex);
-        let history = vec![ChatTurn::user("hi"), ChatTurn::assistant("I explain.")];
+        let history = vec![ChatMessage::user("hi"), ChatMessage::assistant("I explain.")];
         assert_eq!(complexity(RawInferenceRequest { history, ..raw() }), PromptComplexity::Simple);
         let limited = RawInferenceRequest { max_tokens: Some(32_000), ..raw() };
         assert_eq!(
@@ -725,8 +726,10 @@ mod tests {
         );
         let over = RawInferenceRequest { system: Some("\u{5b57}".into()), ..raw() };
         assert_eq!(over.validate(&limits).unwrap_err().field(), "prompt");
-        let over =
-            RawInferenceRequest { history: vec![ChatTurn::assistant("\u{5b57}\u{e9}")], ..raw() };
+        let over = RawInferenceRequest {
+            history: vec![ChatMessage::assistant("\u{5b57}\u{e9}")],
+            ..raw()
+        };
         assert_eq!(
             over.validate(&limits),
             Err(RequestError::PromptTooLong { chars: 6, chars_max: 4 })
@@ -735,7 +738,8 @@ mod tests {
 
     #[test]
     fn the_history_length_is_limited() {
-        let of = |count| RawInferenceRequest { history: vec![ChatTurn::user(""); count], ..raw() };
+        let of =
+            |count| RawInferenceRequest { history: vec![ChatMessage::user(""); count], ..raw() };
         assert!(of(HISTORY_TURNS_MAX).validate(&RequestLimits::default()).is_ok());
         assert_eq!(refused_field(of(HISTORY_TURNS_MAX + 1)), "history");
     }
@@ -747,7 +751,7 @@ mod tests {
         let system = |text: &str| RawInferenceRequest { system: Some(text.into()), ..bare.clone() };
         assert_eq!(refused_field(system("be brief")), "system");
         assert!(system(" ").validate(&RequestLimits::default()).is_ok());
-        let history = RawInferenceRequest { history: vec![ChatTurn::user("a")], ..bare.clone() };
+        let history = RawInferenceRequest { history: vec![ChatMessage::user("a")], ..bare.clone() };
         assert_eq!(refused_field(history), "history");
     }
 
@@ -783,7 +787,8 @@ mod tests {
         }
         let long = Tool { description: Some("x".repeat(8 << 20)), ..tool("a") };
         assert_eq!(refused_field(RawInferenceRequest { tools: vec![long], ..raw() }), "prompt");
-        let format = Some(AnswerFormat::JsonSchema(serde_json::json!({ "type": "text" })));
+        let format =
+            Some(StructuredOutputFormat::JsonSchema(serde_json::json!({ "type": "text" })));
         assert_eq!(refused_field(RawInferenceRequest { format, ..raw() }), "response_format");
     }
 
@@ -891,7 +896,7 @@ mod tests {
             tier: Option<String>, model: Option<String>,
         ) {
             let limits = RequestLimits { prompt_chars_max: 20, ..RequestLimits::default() };
-            let history = turns.into_iter().map(ChatTurn::assistant).collect();
+            let history = turns.into_iter().map(ChatMessage::assistant).collect();
             let raw = RawInferenceRequest {
                 prompt, system, history, max_tokens, temperature, top_p, seed, stop, tier, model,
                 ..RawInferenceRequest::default()

@@ -10,7 +10,7 @@ use crate::inference::BackendError;
 
 /// Retry limit and backoff parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetryRules {
+pub struct RetryPolicy {
     /// Maximum number of retries per request and tier.
     pub retries_max: u32,
     /// Upper bound of the first backoff, which doubles with each retry.
@@ -19,7 +19,7 @@ pub struct RetryRules {
     pub backoff_max: Duration,
 }
 
-impl Default for RetryRules {
+impl Default for RetryPolicy {
     /// Defaults: two retries, with a backoff from 100 ms up to 5 s.
     ///
     /// Two retries show whether a failure is transient, 100 ms lets a server recover, and beyond 5 s failover is
@@ -30,7 +30,7 @@ impl Default for RetryRules {
     }
 }
 
-impl RetryRules {
+impl RetryPolicy {
     /// Computes the delay before retrying the same backend after `error`; `None` if it must not be retried.
     ///
     /// `retries_so_far` is the number of retries so far, `random_fraction` a random number in [0, 1), and `remaining` the time until
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn only_transient_errors_are_retried() {
-        let rules = RetryRules::default();
+        let rules = RetryPolicy::default();
         let late = |stage| BackendError::Timeout { backend: "b".into(), stage };
         for (error, is_asked) in [
             (BackendError::Unreachable("refused".into()), true),
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn backoff_doubles_with_jitter_up_to_the_retry_limit() {
-        let rules = RetryRules { retries_max: 9, ..RetryRules::default() };
+        let rules = RetryPolicy { retries_max: 9, ..RetryPolicy::default() };
         let ms = |repeats, chance| {
             rules.retry_delay(&away(None), repeats, chance, LONG).map(|pause| pause.as_millis())
         };
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_honoured_within_the_deadline() {
-        let rules = RetryRules::default();
+        let rules = RetryPolicy::default();
         let s = Duration::from_secs;
         for (asks, remaining, expected) in [
             (Some(2), LONG, Some(s(2))),
@@ -197,7 +197,7 @@ mod tests {
             asks in proptest::option::of(0..10_u64),
         ) {
             let remaining = Duration::from_millis(remaining_ms);
-            let pause = RetryRules::default().retry_delay(&away(asks), repeats, chance, remaining);
+            let pause = RetryPolicy::default().retry_delay(&away(asks), repeats, chance, remaining);
             prop_assert!(pause.is_none_or(|pause| pause < remaining));
         }
     }

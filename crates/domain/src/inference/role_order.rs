@@ -1,6 +1,6 @@
 //! Rearranges a conversation for chat templates that demand alternating roles or a single leading system message.
 
-use crate::inference::conversation::{ChatTurn, Role};
+use crate::inference::conversation::{ChatMessage, Role};
 
 /// Whether the roles are in the order that every chat template accepts: an optional system message, then user and
 /// assistant alternating, with tool results after their calls.
@@ -23,7 +23,7 @@ pub fn roles_alternate(roles: impl Iterator<Item = Role>) -> bool {
 /// Whether a rendered prompt contains every system, user and tool message, ignoring whitespace.
 ///
 /// Assistant messages are not checked, because templates strip their reasoning.
-pub fn contains_all_messages(prompt: &str, messages: &[ChatTurn]) -> bool {
+pub fn contains_all_messages(prompt: &str, messages: &[ChatMessage]) -> bool {
     let bare = |text: &str| text.split_whitespace().collect::<String>();
     let prompt = bare(prompt);
     let mut asked = messages.iter().filter(|message| message.role() != Role::Assistant);
@@ -31,7 +31,7 @@ pub fn contains_all_messages(prompt: &str, messages: &[ChatTurn]) -> bool {
 }
 
 /// Returns the conversation unchanged, followed by rearrangements for stricter templates, least changed first.
-pub fn role_order_variants(as_is: Vec<ChatTurn>) -> [Vec<ChatTurn>; 8] {
+pub fn role_order_variants(as_is: Vec<ChatMessage>) -> [Vec<ChatMessage>; 8] {
     let in_turns = merge_same_role_messages(as_is.clone());
     let one_system =
         merge_same_role_messages(convert_system_to_user_role(in_turns.clone(), |at| at > 0));
@@ -51,12 +51,12 @@ pub const STRICTEST: usize = 4;
 
 /// Inserts a short assistant message between a tool result and a user message, because Mistral's chat templates require
 /// a non-empty one there.
-fn insert_assistant_after_tool_results(messages: &[ChatTurn]) -> Vec<ChatTurn> {
-    let mut bridged: Vec<ChatTurn> = Vec::with_capacity(messages.len());
+fn insert_assistant_after_tool_results(messages: &[ChatMessage]) -> Vec<ChatMessage> {
+    let mut bridged: Vec<ChatMessage> = Vec::with_capacity(messages.len());
     for message in messages {
         if message.role() == Role::User && bridged.last().is_some_and(|it| it.role() == Role::Tool)
         {
-            bridged.push(ChatTurn::assistant("OK."));
+            bridged.push(ChatMessage::assistant("OK."));
         }
         bridged.push(message.clone());
     }
@@ -64,9 +64,9 @@ fn insert_assistant_after_tool_results(messages: &[ChatTurn]) -> Vec<ChatTurn> {
 }
 
 /// Merges consecutive messages of the same role, except tool results and messages with tool calls.
-fn merge_same_role_messages(messages: Vec<ChatTurn>) -> Vec<ChatTurn> {
-    let is_text = |turn: &ChatTurn| turn.role() != Role::Tool && turn.calls().is_empty();
-    let mut joined: Vec<ChatTurn> = Vec::with_capacity(messages.len());
+fn merge_same_role_messages(messages: Vec<ChatMessage>) -> Vec<ChatMessage> {
+    let is_text = |turn: &ChatMessage| turn.role() != Role::Tool && turn.tool_calls().is_empty();
+    let mut joined: Vec<ChatMessage> = Vec::with_capacity(messages.len());
     for message in messages {
         match joined.last_mut() {
             Some(last) if last.role() == message.role() && is_text(last) && is_text(&message) => {
@@ -80,21 +80,21 @@ fn merge_same_role_messages(messages: Vec<ChatTurn>) -> Vec<ChatTurn> {
 
 /// Converts the system messages at the chosen indexes to user messages.
 fn convert_system_to_user_role(
-    messages: Vec<ChatTurn>,
+    messages: Vec<ChatMessage>,
     should_convert: impl Fn(usize) -> bool,
-) -> Vec<ChatTurn> {
-    let turn = |(at, message): (usize, ChatTurn)| match message.role() {
-        Role::System if should_convert(at) => ChatTurn::user(message.text()),
+) -> Vec<ChatMessage> {
+    let turn = |(at, message): (usize, ChatMessage)| match message.role() {
+        Role::System if should_convert(at) => ChatMessage::user(message.text()),
         _ => message,
     };
     messages.into_iter().enumerate().map(turn).collect()
 }
 
 /// Inserts an empty user message if the assistant speaks first.
-fn ensure_user_speaks_first(mut messages: Vec<ChatTurn>) -> Vec<ChatTurn> {
+fn ensure_user_speaks_first(mut messages: Vec<ChatMessage>) -> Vec<ChatMessage> {
     let begin = usize::from(messages.first().is_some_and(|it| it.role() == Role::System));
     if messages.get(begin).is_some_and(|it| it.role() == Role::Assistant) {
-        messages.insert(begin, ChatTurn::user(""));
+        messages.insert(begin, ChatMessage::user(""));
     }
     messages
 }
@@ -105,20 +105,20 @@ mod tests {
 
     #[test]
     fn only_a_conversation_out_of_turn_is_arranged() {
-        let turns = |roles: &str| -> Vec<ChatTurn> {
+        let turns = |roles: &str| -> Vec<ChatMessage> {
             let turn = |role| match role {
-                's' => ChatTurn::system("a"),
-                'u' => ChatTurn::user("a"),
-                't' => ChatTurn::tool_result("1", "a"),
-                _ => ChatTurn::assistant("a"),
+                's' => ChatMessage::system("a"),
+                'u' => ChatMessage::user("a"),
+                't' => ChatMessage::tool_result("1", "a"),
+                _ => ChatMessage::assistant("a"),
             };
             roles.chars().map(turn).collect()
         };
         for roles in ["u", "su", "sua", "suau", "uat", "uattau", "s"] {
-            assert!(roles_alternate(turns(roles).iter().map(ChatTurn::role)), "{roles}");
+            assert!(roles_alternate(turns(roles).iter().map(ChatMessage::role)), "{roles}");
         }
         for roles in ["uu", "usu", "au", "suaa", "ssu", "uatu"] {
-            assert!(!roles_alternate(turns(roles).iter().map(ChatTurn::role)), "{roles}");
+            assert!(!roles_alternate(turns(roles).iter().map(ChatMessage::role)), "{roles}");
         }
     }
 }

@@ -24,7 +24,7 @@ impl PromptComplexity {
     /// Estimates the complexity of `prompt` for an answer of at most `max_tokens`.
     pub fn estimate(prompt: &str, max_tokens: usize) -> Self {
         let words = prompt.split_whitespace().count();
-        let explains = prompt.split(|c: char| !c.is_alphanumeric()).any(is_form_of_explain);
+        let explains = prompt.split(|c: char| !c.is_alphanumeric()).any(starts_with_explain);
         if max_tokens > 2000 || (explains && words > 200) {
             Self::Expert
         } else if prompt.contains("```") || explains || words > 100 {
@@ -58,7 +58,7 @@ impl PromptComplexity {
 }
 
 /// Whether a word is a form of "explain".
-fn is_form_of_explain(word: &str) -> bool {
+fn starts_with_explain(word: &str) -> bool {
     word.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("explain"))
 }
 
@@ -353,7 +353,7 @@ pub fn find_model<'m>(
 }
 
 /// Whether the request was served by a lower tier than it asked for, in the order edge, local, pool.
-pub fn is_degraded(requested: Option<Tier>, served: Tier) -> bool {
+pub fn is_served_below_requested_tier(requested: Option<Tier>, served: Tier) -> bool {
     requested.is_some_and(|requested| served < requested)
 }
 

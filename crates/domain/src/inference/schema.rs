@@ -76,7 +76,7 @@ impl<'s> SchemaSizeCounter<'s> {
 ///
 /// Malformed patterns and unsatisfiable bounds are dropped, since an engine that all users share must not fail on them.
 /// The answer is still checked against the caller's schema.
-pub fn simplify_json_schema(schema: &mut Value) {
+pub fn rewrite_schema_for_llama_cpp(schema: &mut Value) {
     let is_followed = |reference: &Value| reference.as_str().is_some_and(|it| it.starts_with("#/"));
     match schema {
         Value::Bool(_) => *schema = json!({}),
@@ -92,22 +92,24 @@ pub fn simplify_json_schema(schema: &mut Value) {
             }
             for (key, value) in keys.iter_mut() {
                 match (key.as_str(), value) {
-                    ("pattern", Value::String(pattern)) => *pattern = simplify_regex(pattern),
+                    ("pattern", Value::String(pattern)) => {
+                        *pattern = rewrite_regex_for_llama_cpp(pattern)
+                    }
                     (
                         "properties" | "patternProperties" | "$defs" | "definitions",
                         Value::Object(inner),
                     ) => {
-                        inner.values_mut().for_each(simplify_json_schema);
+                        inner.values_mut().for_each(rewrite_schema_for_llama_cpp);
                     }
                     (
                         "items" | "anyOf" | "oneOf" | "allOf" | "prefixItems",
                         Value::Array(inner),
                     ) => {
-                        inner.iter_mut().for_each(simplify_json_schema);
+                        inner.iter_mut().for_each(rewrite_schema_for_llama_cpp);
                     }
                     ("items" | "not", inner)
                     | ("additionalProperties", inner @ Value::Object(_)) => {
-                        simplify_json_schema(inner);
+                        rewrite_schema_for_llama_cpp(inner);
                     }
                     _ => {}
                 }
@@ -130,14 +132,14 @@ fn has_empty_integer_range(keys: &Map<String, Value>) -> bool {
 
 /// Whether a pattern is a valid regular expression after simplification.
 fn is_valid_regex(pattern: &str) -> bool {
-    let pattern = simplify_regex(pattern);
+    let pattern = rewrite_regex_for_llama_cpp(pattern);
     regex_syntax::ast::parse::Parser::new()
         .parse(pattern.strip_prefix('^').unwrap_or(&pattern))
         .is_ok()
 }
 
 /// Rewrites a pattern into the syntax that llama.cpp can convert to a grammar.
-fn simplify_regex(pattern: &str) -> String {
+fn rewrite_regex_for_llama_cpp(pattern: &str) -> String {
     let (mut plain, mut is_in_class) = (String::with_capacity(pattern.len()), false);
     let mut letters = pattern.chars();
     while let Some(letter) = letters.next() {
@@ -200,7 +202,7 @@ mod tests {
     #[test]
     fn malformed_patterns_and_empty_ranges_are_left_out() {
         let simplified = |mut schema: Value| {
-            simplify_json_schema(&mut schema);
+            rewrite_schema_for_llama_cpp(&mut schema);
             schema
         };
         assert_eq!(
@@ -231,7 +233,7 @@ mod tests {
             (r"[\w.\-]+\@\w", r"[A-Za-z0-9_.\x2D]+@[A-Za-z0-9_]"),
             (r"\.\\\/\s", r"\.\\/[ \t\n\r]"),
         ] {
-            assert_eq!(simplify_regex(pattern), plain, "{pattern}");
+            assert_eq!(rewrite_regex_for_llama_cpp(pattern), plain, "{pattern}");
         }
     }
 
@@ -242,7 +244,7 @@ mod tests {
             "additionalProperties": false,
             "$defs": { "c": { "anyOf": [false, { "const": true }] } },
         });
-        simplify_json_schema(&mut schema);
+        rewrite_schema_for_llama_cpp(&mut schema);
         let expected = json!({
             "properties": { "a": {}, "b": { "items": {} }, "c": { "$ref": "#/$defs/c" } },
             "additionalProperties": false,

@@ -15,7 +15,7 @@ const TOOLS_DOMAIN: &[u8] = b"inference-tools-v1:";
 const FORMAT_DOMAIN: &[u8] = b"inference-format-v1:";
 
 /// Serializes to canonical JSON for hashing. Numbers without a canonical form, such as `u64::MAX`, become strings.
-fn canonical_bytes(value: Value) -> Vec<u8> {
+fn canonical_json_for_hashing(value: Value) -> Vec<u8> {
     fn stringify_inexact_numbers(value: &mut Value) {
         match value {
             Value::Number(number)
@@ -126,14 +126,14 @@ impl ToolCallingOptions {
             "must_call": self.must_call,
             "parallel": self.is_parallel,
         });
-        domain_separated_digest(&[TOOLS_DOMAIN, &canonical_bytes(all)].concat())
+        domain_separated_digest(&[TOOLS_DOMAIN, &canonical_json_for_hashing(all)].concat())
     }
 }
 
 impl ToolCallingOptions {
     /// Builds the JSON schema of a single tool call, such as `{"name":"add","arguments":{"a":1}}`, for constrained
     /// decoding.
-    pub fn call_schema(&self) -> Value {
+    pub fn tool_call_json_schema(&self) -> Value {
         let call = |(index, tool): (usize, &Tool)| {
             json!({
                 "type": "object",
@@ -173,12 +173,14 @@ impl InferenceRequest {
     ///
     /// The tools are described in the system prompt, and the answer must follow the JSON schema of a tool call
     /// ([`ToolCall::parse_constrained_output`]).
-    pub fn required_tool_call_as_json_schema(&self) -> Option<Self> {
+    pub fn forced_call_as_structured_output(&self) -> Option<Self> {
         let tools = self.tools.as_ref().filter(|tools| tools.must_call)?;
         let told = self.system.iter().cloned().chain([tools.tool_call_instructions()]);
         Some(Self {
             system: Some(told.collect::<Vec<_>>().join("\n\n")),
-            format: Some(Box::new(AnswerFormat::JsonSchema(tools.call_schema()))),
+            format: Some(Box::new(StructuredOutputFormat::JsonSchema(
+                tools.tool_call_json_schema(),
+            ))),
             tools: None,
             ..self.clone()
         })
@@ -186,7 +188,7 @@ impl InferenceRequest {
 }
 
 impl ToolCall {
-    /// Parses a forced tool call from an answer that was constrained to [`ToolCallingOptions::call_schema`]. A truncated answer
+    /// Parses a forced tool call from an answer that was constrained to [`ToolCallingOptions::tool_call_json_schema`]. A truncated answer
     /// gives partial arguments, or `None` if they have not started.
     pub fn parse_constrained_output(answer: &str) -> Option<Self> {
         let (mut call, cut): (Value, _) = match serde_json::from_str(answer) {
@@ -225,7 +227,7 @@ pub fn rebase_schema_refs(schema: &mut Value, base_pointer: &str) {
 /// Required format of an answer (structured output).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AnswerFormat {
+pub enum StructuredOutputFormat {
     /// A JSON object.
     JsonObject,
     /// JSON that conforms to this schema.
@@ -234,7 +236,7 @@ pub enum AnswerFormat {
     Grammar(String),
 }
 
-impl AnswerFormat {
+impl StructuredOutputFormat {
     /// Describes why the schema is unusable, if it is too large, invalid, or refers to another document.
     pub fn schema_error(&self) -> Option<String> {
         match self {
@@ -277,7 +279,7 @@ impl AnswerFormat {
             Self::JsonSchema(schema) => json!({ "type": "json_schema", "schema": schema }),
             Self::Grammar(grammar) => json!({ "type": "grammar", "grammar": grammar }),
         };
-        domain_separated_digest(&[FORMAT_DOMAIN, &canonical_bytes(format)].concat())
+        domain_separated_digest(&[FORMAT_DOMAIN, &canonical_json_for_hashing(format)].concat())
     }
 }
 
@@ -292,7 +294,7 @@ mod tests {
             "properties": { "city": { "type": "string", "maxLength": 5 } },
             "required": ["city"],
         });
-        let format = AnswerFormat::JsonSchema(schema);
+        let format = StructuredOutputFormat::JsonSchema(schema);
         assert_eq!(format.schema_error(), None);
         assert_eq!(format.validate_answer(r#"{"city":"Paris"}"#), Ok(()));
         for wrong in [r#"{"city":"Marseille"}"#, r#"{"town":"Marseille"}"#, r#"["Marseille"]"#] {
@@ -300,8 +302,8 @@ mod tests {
             assert!(!reason.contains("Marseille"), "{reason}");
         }
         assert!(format.validate_answer(r#"{"city":"Par"#).unwrap_err().contains("not JSON"));
-        assert!(AnswerFormat::JsonObject.validate_answer("[]").is_err());
-        assert_eq!(AnswerFormat::JsonObject.validate_answer(" {}"), Ok(()));
+        assert!(StructuredOutputFormat::JsonObject.validate_answer("[]").is_err());
+        assert_eq!(StructuredOutputFormat::JsonObject.validate_answer(" {}"), Ok(()));
     }
 
     #[test]
@@ -312,7 +314,10 @@ mod tests {
             json!({ "$ref": "#/$defs/missing" }),
             json!("object"),
         ] {
-            assert!(AnswerFormat::JsonSchema(schema.clone()).schema_error().is_some(), "{schema}");
+            assert!(
+                StructuredOutputFormat::JsonSchema(schema.clone()).schema_error().is_some(),
+                "{schema}"
+            );
         }
     }
 
@@ -328,7 +333,7 @@ mod tests {
             |name: &str, parameters| Tool { name: name.into(), description: None, parameters };
         let tools = vec![tool("none", json!({ "type": "object" })), tool("draw", nested)];
         let tools = ToolCallingOptions { tools, must_call: true, is_parallel: None };
-        let format = AnswerFormat::JsonSchema(tools.call_schema());
+        let format = StructuredOutputFormat::JsonSchema(tools.tool_call_json_schema());
         let call = r#"{"name":"draw","arguments":{"at":[1,2]}}"#;
         assert_eq!(format.validate_answer(call), Ok(()));
         assert_eq!(ToolCall::parse_constrained_output(call).unwrap().arguments, r#"{"at":[1,2]}"#);

@@ -11,7 +11,7 @@ use bizra_proof::envelope::format_timestamp;
 
 use super::{
     ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER, StoredApiKey,
-    client_data_owner_id, day_number, member_account_name,
+    client_data_owner_id, member_account_name, utc_days_since_epoch,
 };
 use crate::rate::ClientIdentity;
 
@@ -19,7 +19,7 @@ const MINUTE_US: i64 = 60_000_000;
 
 /// Upper bound on the usage of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct UsageEstimate<'a> {
+pub struct UsageUpperBound<'a> {
     /// Requested model.
     pub model: Option<&'a str>,
     /// Maximum prompt tokens.
@@ -33,7 +33,7 @@ pub struct UsageEstimate<'a> {
 pub struct TokenReservation {
     /// Account to charge.
     pub account: String,
-    /// Day whose budget is charged; see [`day_number`].
+    /// Day whose budget is charged; see [`utc_days_since_epoch`].
     pub day: u32,
     /// Model to use: the requested one, or the key's default or fallback.
     pub model: Option<String>,
@@ -109,7 +109,7 @@ struct DailyTokenUsage {
 
 /// API keys, and each account's spending for the current day.
 #[derive(Debug, Default)]
-pub struct ApiKeyBudgets {
+pub struct ApiKeyRegistry {
     /// API keys, indexed by the name of their usage ledger account.
     keys: BTreeMap<String, StoredApiKey>,
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
@@ -125,13 +125,13 @@ fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
     ClientIdentity::Key(std::array::from_fn(|at| digest.as_bytes()[at]))
 }
 
-impl ApiKeyBudgets {
+impl ApiKeyRegistry {
     /// Restores budgets from stored API keys and today's usage ledger entries. Reservations, like requests, do not
     /// survive a restart.
     pub fn new(keys: Vec<StoredApiKey>, postings: &[LedgerEntry], now_ms: i64) -> Self {
-        let mut budgets = Self { day: day_number(now_ms), ..Self::default() };
+        let mut budgets = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
         keys.into_iter().for_each(|key| budgets.insert(key));
-        for posting in postings.iter().filter(|it| it.day == day_number(now_ms)) {
+        for posting in postings.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
             budgets.today.entry(posting.account.clone()).or_default().spent +=
                 posting.usage.total_tokens();
         }
@@ -164,7 +164,7 @@ impl ApiKeyBudgets {
     }
 
     /// The key whose limits apply to a client.
-    pub fn key_of(&self, client: ClientIdentity) -> Option<&StoredApiKey> {
+    pub fn key_for_client(&self, client: ClientIdentity) -> Option<&StoredApiKey> {
         self.keys.get(&self.account_of(client)?)
     }
 
@@ -187,7 +187,7 @@ impl ApiKeyBudgets {
         }
     }
 
-    /// Adds or replaces a key that has passed [`ApiKeyBudgets::validate_key`].
+    /// Adds or replaces a key that has passed [`ApiKeyRegistry::validate_key`].
     pub fn insert(&mut self, key: StoredApiKey) {
         if key.terms.member.is_none() {
             self.holders.insert(client_id_from_key_digest(&key.digest), key.ledger_account());
@@ -208,7 +208,7 @@ impl ApiKeyBudgets {
     pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
         let client = client_id_from_key_digest(&domain_separated_digest(secret));
         let key = self
-            .key_of(client)
+            .key_for_client(client)
             .filter(|key| !key.terms.is_expired(now_ms))
             .ok_or(ApiKeyDenial::Key)?;
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
@@ -228,7 +228,7 @@ impl ApiKeyBudgets {
 
     /// Tokens that an account has spent today and has currently reserved, in that order.
     pub fn spent_and_reserved_tokens(&self, account: &str, now_ms: i64) -> (u64, u64) {
-        let today = self.today.get(account).filter(|_| self.day == day_number(now_ms));
+        let today = self.today.get(account).filter(|_| self.day == utc_days_since_epoch(now_ms));
         today.map_or((0, 0), |it| (it.spent, it.reserved))
     }
 
@@ -246,23 +246,23 @@ impl ApiKeyBudgets {
         }
     }
 
-    /// Reserves tokens for a request; [`ApiKeyBudgets::settle_reservation`] must follow.
+    /// Reserves tokens for a request; [`ApiKeyRegistry::settle_reservation`] must follow.
     ///
     /// # Errors
     /// [`ApiKeyDenial`]; nothing is then counted.
     pub fn reserve(
         &mut self,
         client: ClientIdentity,
-        estimate: UsageEstimate<'_>,
+        estimate: UsageUpperBound<'_>,
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
         let (account, day) =
-            (self.account_of(client).ok_or(ApiKeyDenial::Key)?, day_number(now_ms));
+            (self.account_of(client).ok_or(ApiKeyDenial::Key)?, utc_days_since_epoch(now_ms));
         if day != self.day {
             (self.day, self.today) = (day, HashMap::new());
         }
         let spending = self.today.entry(account.clone()).or_default();
-        let UsageEstimate { model, input_max, output_max } = estimate;
+        let UsageUpperBound { model, input_max, output_max } = estimate;
         let model = model.map(str::to_owned);
         let mut reservation =
             TokenReservation { account, day, model, input_max, output_max, priority: 1 };

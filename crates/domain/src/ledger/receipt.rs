@@ -6,7 +6,7 @@ use bizra_proof::identity::{NodeKey, PublicKey, Signature, SignaturePurpose};
 use bizra_proof::json::INTEGER_MAX;
 use serde::{Deserialize, Serialize};
 
-use super::Usage;
+use super::UsageCounters;
 
 /// Signed statement of the total inference usage that one federation member has served for another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,21 +16,25 @@ pub struct UsageReceipt {
     /// The member that sent the requests.
     pub consumer: PublicKey,
     /// Total usage so far.
-    pub usage: Usage,
+    pub usage: UsageCounters,
     /// Consumer's signature over both public keys (provider first) and the five `usage` counters, separated by spaces.
     pub consumer_signature: Signature,
     /// Serving member's signature over the text that the consumer signed; `None` until it is countersigned.
     pub provider_signature: Option<Signature>,
 }
 
-fn receipt_signing_bytes(provider: PublicKey, consumer: PublicKey, usage: Usage) -> Vec<u8> {
+fn receipt_signing_bytes(
+    provider: PublicKey,
+    consumer: PublicKey,
+    usage: UsageCounters,
+) -> Vec<u8> {
     format!("{provider} {consumer} {}", usage.to_counters().map(|it| it.to_string()).join(" "))
         .into_bytes()
 }
 
 impl UsageReceipt {
     /// Creates a receipt in which the consumer `key` acknowledges its total usage of `provider`.
-    pub fn sign_as_consumer(key: &NodeKey, provider: PublicKey, usage: Usage) -> Self {
+    pub fn sign_as_consumer(key: &NodeKey, provider: PublicKey, usage: UsageCounters) -> Self {
         let consumer = *key.public_key();
         let consumer_signature = key
             .sign(SignaturePurpose::Usage, &receipt_signing_bytes(provider, consumer, usage))
@@ -40,7 +44,7 @@ impl UsageReceipt {
 
     /// Adds the signature of the node that did the work. Returns `None` if the receipt is then invalid, or if any usage
     /// counter is lower than in `previous_total`, the previous total.
-    pub fn countersign(mut self, key: &NodeKey, previous_total: Usage) -> Option<Self> {
+    pub fn countersign(mut self, key: &NodeKey, previous_total: UsageCounters) -> Option<Self> {
         let signed = key.sign(
             SignaturePurpose::Usage,
             &receipt_signing_bytes(self.provider, self.consumer, self.usage),

@@ -18,13 +18,13 @@ fn key(name: &str, terms: ApiKeyLimits) -> StoredApiKey {
     }
 }
 
-fn with(terms: ApiKeyLimits) -> (ApiKeyBudgets, ClientIdentity) {
-    let budgets = ApiKeyBudgets::new(vec![key("a", terms)], &[], NOON_MS);
+fn with(terms: ApiKeyLimits) -> (ApiKeyRegistry, ClientIdentity) {
+    let budgets = ApiKeyRegistry::new(vec![key("a", terms)], &[], NOON_MS);
     let client = budgets.authenticate(b"a", NOON_MS).unwrap();
     (budgets, client)
 }
 
-const SMALL: UsageEstimate<'_> = UsageEstimate { model: None, input_max: 1, output_max: 1 };
+const SMALL: UsageUpperBound<'_> = UsageUpperBound { model: None, input_max: 1, output_max: 1 };
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(10_000))]
@@ -37,33 +37,33 @@ proptest! {
     ) {
         let keys = ["a", "b"].map(|it| key(it, ApiKeyLimits { tokens_per_day: Some(budget), ..ApiKeyLimits::default() }));
         let (mut disk, mut open, mut now_ms) = (Vec::<LedgerEntry>::new(), Vec::<TokenReservation>::new(), NOON_MS);
-        let mut budgets = ApiKeyBudgets::new(keys.to_vec(), &disk, now_ms);
+        let mut budgets = ApiKeyRegistry::new(keys.to_vec(), &disk, now_ms);
         for (step, who, amount) in steps {
-            let own = (keys[who].ledger_account(), day_number(now_ms));
+            let own = (keys[who].ledger_account(), utc_days_since_epoch(now_ms));
             let spent: u64 = disk.iter().filter(|it| (&it.account, it.day) == (&own.0, own.1)).map(|it| it.usage.total_tokens()).sum();
             let reserved: u64 = open.iter().filter(|it| (&it.account, it.day) == (&own.0, own.1)).map(TokenReservation::reserved_tokens).sum();
             prop_assert_eq!(budgets.spent_and_reserved_tokens(&own.0, now_ms), (spent, reserved));
             prop_assert!(spent < budget + 2 * 60);
             match step {
-                0 => (budgets, open) = (ApiKeyBudgets::new(keys.to_vec(), &disk, now_ms), Vec::new()),
+                0 => (budgets, open) = (ApiKeyRegistry::new(keys.to_vec(), &disk, now_ms), Vec::new()),
                 1 => now_ms += DAY_MS,
                 2..10 if !open.is_empty() => {
                     let it = open.remove(amount % open.len());
-                    let usage = Usage::for_request(it.input_max, 0, it.output_max.min(amount), Duration::ZERO);
-                    let usage = if step == 2 { Usage::default() } else { usage };
+                    let usage = UsageCounters::for_request(it.input_max, 0, it.output_max.min(amount), Duration::ZERO);
+                    let usage = if step == 2 { UsageCounters::default() } else { usage };
                     budgets.settle_reservation(&it, usage.total_tokens());
                     let machine = [LOCAL, "member:1"][who].to_owned();
                     disk.extend(LedgerEntry { day: it.day, account: it.account, machine, model: "m".into(), usage }.to_double_entries());
                 }
                 _ => {
                     let client = budgets.authenticate(keys[who].name.as_bytes(), now_ms).unwrap();
-                    let made = budgets.reserve(client, UsageEstimate { input_max: amount, output_max: amount, ..SMALL }, now_ms);
+                    let made = budgets.reserve(client, UsageUpperBound { input_max: amount, output_max: amount, ..SMALL }, now_ms);
                     prop_assert_eq!(made.is_ok(), spent + reserved < budget);
                     open.extend(made);
                 }
             }
         }
-        prop_assert_eq!(disk.iter().fold(Usage::default(), |sum, it| sum + it.usage), Usage::default());
+        prop_assert_eq!(disk.iter().fold(UsageCounters::default(), |sum, it| sum + it.usage), UsageCounters::default());
     }
 
     #[test]
@@ -109,10 +109,10 @@ fn a_key_ends_at_its_time_and_with_its_revocation_also_for_who_was_let_in() {
 
 #[test]
 fn no_count_wraps_and_no_short_work_is_rounded_away() {
-    let most = Usage::for_request(usize::MAX, usize::MAX, usize::MAX, Duration::MAX);
+    let most = UsageCounters::for_request(usize::MAX, usize::MAX, usize::MAX, Duration::MAX);
     assert_eq!(most + most + -most, most);
     assert_eq!(
-        Usage::for_request(1, 9, 0, Duration::from_millis(1)).to_counters(),
+        UsageCounters::for_request(1, 9, 0, Duration::from_millis(1)).to_counters(),
         [1, 1, 1, 0, 1]
     );
 }
@@ -120,7 +120,8 @@ fn no_count_wraps_and_no_short_work_is_rounded_away() {
 #[test]
 fn nobody_claims_takes_back_or_deals_with_themselves_by_a_receipt() {
     let [provider, consumer, third] = [1, 2, 3].map(|it| NodeKey::from_secret(&[it; 32]));
-    let (usage, none) = (Usage::for_request(5, 0, 5, Duration::ZERO), Usage::default());
+    let (usage, none) =
+        (UsageCounters::for_request(5, 0, 5, Duration::ZERO), UsageCounters::default());
     let by = |key, usage| UsageReceipt::sign_as_consumer(key, *provider.public_key(), usage);
     assert!(!by(&consumer, usage).is_valid());
     let whole = by(&consumer, usage).countersign(&provider, usage).unwrap();

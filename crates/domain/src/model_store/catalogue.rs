@@ -178,7 +178,7 @@ impl ModelCatalogue {
 
     /// Recommends the largest tool-calling model of at most `bytes_max` bytes, or the smallest plain chat model if none
     /// fits.
-    pub fn recommend(&self, bytes_max: u64) -> Option<&CatalogueEntry> {
+    pub fn recommend_for_size_limit(&self, bytes_max: u64) -> Option<&CatalogueEntry> {
         let calls_tools =
             |entry: &&CatalogueEntry| entry.capabilities.iter().any(|it| it == "tools");
         let fitting = self
@@ -222,7 +222,7 @@ fn validate_entry(entry: &CatalogueEntry) -> Result<(), String> {
 fn validate_model_file(file: &ModelFile) -> Result<(), String> {
     let DownloadSource::Hub { repository, revision } = &file.from;
     let parts: Vec<&str> = repository.split('/').collect();
-    if parts.len() != 2 || !parts.iter().all(|part| is_safe_segment(part)) {
+    if parts.len() != 2 || !parts.iter().all(|part| is_safe_path_segment(part)) {
         return Err(format!("repository {repository:?} is not of the form owner/name"));
     }
     let is_hex = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
@@ -230,7 +230,7 @@ fn validate_model_file(file: &ModelFile) -> Result<(), String> {
         return Err(format!("revision {revision:?} is neither a commit of 40 hex digits nor main"));
     }
     check_text_field("repository", repository)?;
-    if !file.path.split('/').all(is_safe_segment) || !file.path.ends_with(".gguf") {
+    if !file.path.split('/').all(is_safe_path_segment) || !file.path.ends_with(".gguf") {
         return Err(format!("path {:?} is not the path of a .gguf file", file.path));
     }
     check_size_range("bytes", file.bytes)?;
@@ -260,7 +260,7 @@ fn check_text_field(key: &str, text: &str) -> Result<(), String> {
 }
 
 /// Whether a path segment is safe to use literally in a URL and in a file system.
-fn is_safe_segment(part: &str) -> bool {
+fn is_safe_path_segment(part: &str) -> bool {
     !part.is_empty()
         && !part.starts_with('.')
         && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
@@ -303,7 +303,7 @@ memory_bytes = 20
             (7_000_000_000, "qwen3.5:9b"),
             (19_000_000_000, "qwen3.6:27b"),
         ] {
-            assert_eq!(catalogue.recommend(bytes).unwrap().name.as_str(), name);
+            assert_eq!(catalogue.recommend_for_size_limit(bytes).unwrap().name.as_str(), name);
         }
     }
 

@@ -16,7 +16,7 @@ const VERSION: u32 = 1;
 
 /// Error from parsing or updating the index of installed models.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum IndexError {
+pub enum ModelIndexError {
     /// The index is corrupt.
     #[error("the model index is damaged: {0}; move it away and import the models again")]
     Damaged(String),
@@ -95,7 +95,7 @@ impl ModelRecord {
     }
 
     /// Hex digest that identifies this set of files.
-    pub fn content_id(&self) -> String {
+    pub fn file_set_digest(&self) -> String {
         let digests: String = self.blobs().map(|blob| blob.sha256.to_hex()).collect();
         domain_separated_digest(format!("{}:{digests}", self.shards.len()).as_bytes()).to_hex()
     }
@@ -154,9 +154,9 @@ impl ModelIndex {
     /// Parses the output of [`ModelIndex::to_json`].
     ///
     /// # Errors
-    /// [`IndexError::Damaged`] or [`IndexError::Version`].
-    pub fn parse(bytes: &[u8]) -> Result<Self, IndexError> {
-        let damaged = |reason: String| IndexError::Damaged(reason);
+    /// [`ModelIndexError::Damaged`] or [`ModelIndexError::Version`].
+    pub fn parse(bytes: &[u8]) -> Result<Self, ModelIndexError> {
+        let damaged = |reason: String| ModelIndexError::Damaged(reason);
         if bytes.len() > INDEX_BYTES_MAX {
             return Err(damaged(format!("it has more than {INDEX_BYTES_MAX} bytes")));
         }
@@ -167,7 +167,7 @@ impl ModelIndex {
         let version: IndexVersionField =
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
         if version.version != VERSION {
-            return Err(IndexError::Version(version.version));
+            return Err(ModelIndexError::Version(version.version));
         }
         let file: ModelIndexFile =
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
@@ -211,14 +211,14 @@ impl ModelIndex {
     ///
     /// # Errors
     /// When the name points to other content, or the index is full.
-    pub fn put(&mut self, record: ModelRecord) -> Result<(), IndexError> {
+    pub fn put(&mut self, record: ModelRecord) -> Result<(), ModelIndexError> {
         if let Some(known) =
-            self.find(&record.name).filter(|it| it.content_id() != record.content_id())
+            self.find(&record.name).filter(|it| it.file_set_digest() != record.file_set_digest())
         {
-            return Err(IndexError::Taken { name: record.name, sha256: known.sha256 });
+            return Err(ModelIndexError::Taken { name: record.name, sha256: known.sha256 });
         }
         if self.remove(&record.name).is_none() && self.records.len() >= NAMES_MAX {
-            return Err(IndexError::Full);
+            return Err(ModelIndexError::Full);
         }
         self.records.insert(self.records.partition_point(|known| known.name < record.name), record);
         Ok(())
@@ -232,7 +232,7 @@ impl ModelIndex {
     ) {
         self.records
             .iter_mut()
-            .filter(|it| it.content_id() == reference.content_id())
+            .filter(|it| it.file_set_digest() == reference.file_set_digest())
             .for_each(change);
     }
 
@@ -244,7 +244,7 @@ impl ModelIndex {
 }
 
 /// Sanitizes an untrusted string for the index: at most 512 characters, with spaces for control characters.
-pub fn sanitize_text(text: &str) -> String {
+pub fn truncate_and_blank_control_chars(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_CHARS_MAX).collect()
 }
 
@@ -289,7 +289,7 @@ mod tests {
         let mut index = ModelIndex::default();
         index.put(record("a", 1)).unwrap();
         index.put(record("a", 1)).unwrap();
-        assert!(matches!(index.put(record("a", 2)), Err(IndexError::Taken { .. })));
+        assert!(matches!(index.put(record("a", 2)), Err(ModelIndexError::Taken { .. })));
         index.put(record("b", 1)).unwrap();
         assert!(index.remove(&ModelName::parse("a").unwrap()).is_some());
         assert!(index.references_blob(&Sha256::from([1; 32])), "b still points to it");
@@ -302,7 +302,7 @@ mod tests {
         for n in 0..NAMES_MAX {
             index.put(record(&format!("m{n}"), 1)).unwrap();
         }
-        assert_eq!(index.put(record("one-more", 1)), Err(IndexError::Full));
+        assert_eq!(index.put(record("one-more", 1)), Err(ModelIndexError::Full));
         index.put(record("m0", 1)).unwrap();
     }
 

@@ -4,7 +4,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::model_store::pulls::PullInfo;
-use crate::model_store::{ModelName, Presence, Sha256};
+use crate::model_store::{ModelInstallState, ModelName, Sha256};
 
 /// A listed model: installed, being pulled, or in the catalogue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
@@ -14,7 +14,7 @@ pub struct ListedModel {
     pub name: ModelName,
     /// Installation state.
     #[serde(rename = "state")]
-    pub presence: Presence,
+    pub presence: ModelInstallState,
     /// Size of all files; approximate before a pull from the hub.
     pub bytes: u64,
     /// Bytes already on disk.
@@ -103,7 +103,7 @@ pub struct RemovedModel {
 
 /// Error of a model store operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ModelsError {
+pub enum ModelStoreOperationError {
     /// There is no such model, or no such pull.
     #[error("{0}")]
     Unknown(String),

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::model_store::listing::ModelsError;
+use crate::model_store::listing::ModelStoreOperationError;
 use crate::model_store::{ModelName, PullProgress, PullStage};
 
 /// Maximum number of concurrent pulls; more would only compete for one link and one disk.
@@ -79,7 +79,7 @@ pub struct PullInfo {
 }
 
 #[derive(Clone, Debug)]
-struct RunningPull {
+struct TrackedPull {
     info: PullInfo,
     reported_ms: u64,
 }
@@ -96,7 +96,7 @@ pub enum NewOrExistingPull {
 /// The pulls of a node, newest last.
 #[derive(Clone, Debug, Default)]
 pub struct PullTracker {
-    list: VecDeque<RunningPull>,
+    list: VecDeque<TrackedPull>,
     made: u64,
 }
 
@@ -104,19 +104,19 @@ impl PullTracker {
     /// Registers a pull of `name` with `total` bytes, or returns the unfinished pull of that model.
     ///
     /// # Errors
-    /// [`ModelsError::Full`] when [`UNFINISHED_MAX`] pulls are unfinished.
+    /// [`ModelStoreOperationError::Full`] when [`UNFINISHED_MAX`] pulls are unfinished.
     pub fn register_pull(
         &mut self,
         name: &ModelName,
         total: u64,
         now_ms: u64,
-    ) -> Result<NewOrExistingPull, ModelsError> {
+    ) -> Result<NewOrExistingPull, ModelStoreOperationError> {
         let mut open = self.list.iter().filter(|pull| pull.info.state.is_unfinished());
         if let Some(same) = open.clone().find(|pull| pull.info.name.eq_ignore_case(name)) {
             return Ok(NewOrExistingPull::Existing(same.info.clone()));
         }
         if open.by_ref().count() >= UNFINISHED_MAX {
-            return Err(ModelsError::Full { waiting_max: UNFINISHED_MAX });
+            return Err(ModelStoreOperationError::Full { waiting_max: UNFINISHED_MAX });
         }
         while self.list.len() >= TRACKED_MAX {
             // A finished pull exists, because `UNFINISHED_MAX` is less than `TRACKED_MAX`.
@@ -136,7 +136,7 @@ impl PullTracker {
             began_ms: now_ms,
             ended_ms: None,
         };
-        self.list.push_back(RunningPull { info: info.clone(), reported_ms: now_ms });
+        self.list.push_back(TrackedPull { info: info.clone(), reported_ms: now_ms });
         Ok(NewOrExistingPull::New(info))
     }
 
@@ -191,7 +191,7 @@ impl PullTracker {
         self.list.iter().rev().map(|pull| pull.info.clone()).collect()
     }
 
-    fn unfinished_mut(&mut self, id: &str) -> Option<&mut RunningPull> {
+    fn unfinished_mut(&mut self, id: &str) -> Option<&mut TrackedPull> {
         self.list.iter_mut().find(|pull| pull.info.id == id && pull.info.state.is_unfinished())
     }
 }
@@ -227,7 +227,7 @@ mod tests {
         let first: Vec<String> = (0..UNFINISHED_MAX).map(|n| begin(&mut pulls, n)).collect();
         assert_eq!(
             pulls.register_pull(&name(99), 1, 0),
-            Err(ModelsError::Full { waiting_max: UNFINISHED_MAX })
+            Err(ModelStoreOperationError::Full { waiting_max: UNFINISHED_MAX })
         );
         pulls.finish_pull(&first[0], PullState::Done, None, 1);
         for n in 100..1000 {

@@ -60,12 +60,12 @@ pub enum NextDownloadAction {
         after: Option<Duration>,
     },
     /// Fail: a retry would not help.
-    GiveUp(TransferError),
+    GiveUp(PermanentDownloadError),
 }
 
 /// Permanent failure of a download.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TransferError {
+pub enum PermanentDownloadError {
     /// The hub requires a token.
     #[error(
         "the hub requires a token (HTTP {0}): set HF_TOKEN, and accept the model's licence on its page \
@@ -104,39 +104,39 @@ pub enum TransferError {
 }
 
 /// Decides the next action from a response's status and headers.
-pub fn next_transfer_step(
+pub fn next_download_action(
     request: &RangeRequest,
     head: &DownloadResponseHead,
 ) -> NextDownloadAction {
     let retry = || match head.retry_after {
         Some(after) if after > RETRY_AFTER_MAX => {
-            NextDownloadAction::GiveUp(TransferError::RetryAfterTooLong(after))
+            NextDownloadAction::GiveUp(PermanentDownloadError::RetryAfterTooLong(after))
         }
         after => NextDownloadAction::Retry { reason: format!("HTTP {}", head.status), after },
     };
     match head.status {
-        200 | 206 => step_for_2xx_response(request, head),
+        200 | 206 => action_for_2xx_response(request, head),
         301 | 302 | 303 | 307 | 308 if head.has_location => NextDownloadAction::Follow,
         401 | 403 if request.with_token => {
-            NextDownloadAction::GiveUp(TransferError::TokenRefused(head.status))
+            NextDownloadAction::GiveUp(PermanentDownloadError::TokenRefused(head.status))
         }
-        401 | 403 => NextDownloadAction::GiveUp(TransferError::TokenMissing(head.status)),
-        404 | 410 => NextDownloadAction::GiveUp(TransferError::NotFound(head.status)),
+        401 | 403 => NextDownloadAction::GiveUp(PermanentDownloadError::TokenMissing(head.status)),
+        404 | 410 => NextDownloadAction::GiveUp(PermanentDownloadError::NotFound(head.status)),
         // The partial file is longer than the file on the server.
         416 if request.from > 0 => NextDownloadAction::Restart,
         408 | 425 | 429 | 500..=599 => retry(),
-        status => NextDownloadAction::GiveUp(TransferError::Status(status)),
+        status => NextDownloadAction::GiveUp(PermanentDownloadError::Status(status)),
     }
 }
 
-fn step_for_2xx_response(
+fn action_for_2xx_response(
     request: &RangeRequest,
     head: &DownloadResponseHead,
 ) -> NextDownloadAction {
     if let Some(encoding) = &head.encoding
         && !encoding.eq_ignore_ascii_case("identity")
     {
-        return NextDownloadAction::GiveUp(TransferError::Encoding(
+        return NextDownloadAction::GiveUp(PermanentDownloadError::Encoding(
             encoding.chars().take(32).collect(),
         ));
     }
@@ -144,18 +144,18 @@ fn step_for_2xx_response(
     if head.status == 200 {
         return match head.length {
             Some(found) if found != expected => {
-                NextDownloadAction::GiveUp(TransferError::Size { found, expected })
+                NextDownloadAction::GiveUp(PermanentDownloadError::Size { found, expected })
             }
             _ => NextDownloadAction::Overwrite,
         };
     }
-    let range = head.range.as_deref().and_then(parse_range);
+    let range = head.range.as_deref().and_then(parse_content_range);
     match range {
         _ if request.from == 0 => {
-            NextDownloadAction::GiveUp(TransferError::Range(content_range_for_error(head)))
+            NextDownloadAction::GiveUp(PermanentDownloadError::Range(truncated_content_range(head)))
         }
         Some((_, _, Some(found))) if found != expected => {
-            NextDownloadAction::GiveUp(TransferError::Size { found, expected })
+            NextDownloadAction::GiveUp(PermanentDownloadError::Size { found, expected })
         }
         // Accept a short range: the next request resumes from its end.
         Some((from, to, _)) if from == request.from && to < expected => match head.length {
@@ -166,12 +166,12 @@ fn step_for_2xx_response(
     }
 }
 
-fn content_range_for_error(head: &DownloadResponseHead) -> Option<String> {
+fn truncated_content_range(head: &DownloadResponseHead) -> Option<String> {
     head.range.as_ref().map(|range| range.chars().take(64).collect())
 }
 
 /// Parses a `Content-Range` such as `bytes 5-9/10` into first byte, last byte and total length, if given.
-fn parse_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
+fn parse_content_range(text: &str) -> Option<(u64, u64, Option<u64>)> {
     let (span, total) = text.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (from, to) = span.split_once('-')?;
     let (from, to) = (parse_unsigned(from)?, parse_unsigned(to)?);
@@ -265,14 +265,17 @@ mod tests {
     #[test]
     fn a_whole_file_is_taken_if_it_has_its_size() {
         for from in [0, 40] {
-            assert_eq!(next_transfer_step(&asked(from), &head(200)), NextDownloadAction::Overwrite);
+            assert_eq!(
+                next_download_action(&asked(from), &head(200)),
+                NextDownloadAction::Overwrite
+            );
             let right = DownloadResponseHead { length: Some(100), ..head(200) };
-            assert_eq!(next_transfer_step(&asked(from), &right), NextDownloadAction::Overwrite);
+            assert_eq!(next_download_action(&asked(from), &right), NextDownloadAction::Overwrite);
             for found in [0, 99, 101, u64::MAX] {
                 let wrong = DownloadResponseHead { length: Some(found), ..head(200) };
-                let size = TransferError::Size { found, expected: 100 };
+                let size = PermanentDownloadError::Size { found, expected: 100 };
                 assert_eq!(
-                    next_transfer_step(&asked(from), &wrong),
+                    next_download_action(&asked(from), &wrong),
                     NextDownloadAction::GiveUp(size)
                 );
             }
@@ -297,17 +300,17 @@ mod tests {
             ("bytes */100", None, NextDownloadAction::Restart),
             ("", None, NextDownloadAction::Restart),
         ] {
-            assert_eq!(next_transfer_step(&asked(40), &part(range, length)), step, "{range}");
+            assert_eq!(next_download_action(&asked(40), &part(range, length)), step, "{range}");
         }
-        assert_eq!(next_transfer_step(&asked(40), &head(206)), NextDownloadAction::Restart);
-        let other = next_transfer_step(&asked(40), &part("bytes 40-98/99", None));
+        assert_eq!(next_download_action(&asked(40), &head(206)), NextDownloadAction::Restart);
+        let other = next_download_action(&asked(40), &part("bytes 40-98/99", None));
         assert_eq!(
             other,
-            NextDownloadAction::GiveUp(TransferError::Size { found: 99, expected: 100 })
+            NextDownloadAction::GiveUp(PermanentDownloadError::Size { found: 99, expected: 100 })
         );
-        let unasked = next_transfer_step(&asked(0), &part("bytes 0-99/100", Some(100)));
+        let unasked = next_download_action(&asked(0), &part("bytes 0-99/100", Some(100)));
         assert!(
-            matches!(unasked, NextDownloadAction::GiveUp(TransferError::Range(_))),
+            matches!(unasked, NextDownloadAction::GiveUp(PermanentDownloadError::Range(_))),
             "{unasked:?}"
         );
     }
@@ -317,7 +320,7 @@ mod tests {
         for (encoding, is_taken) in [("identity", true), ("gzip", false), ("br, gzip", false)] {
             let head = DownloadResponseHead { encoding: Some(encoding.into()), ..head(200) };
             assert_eq!(
-                next_transfer_step(&asked(0), &head) == NextDownloadAction::Overwrite,
+                next_download_action(&asked(0), &head) == NextDownloadAction::Overwrite,
                 is_taken,
                 "{encoding}"
             );
@@ -331,39 +334,39 @@ mod tests {
             after: None,
         };
         for status in [408, 425, 429, 500, 502, 503, 504, 599] {
-            assert_eq!(next_transfer_step(&asked(0), &head(status)), retry(status));
+            assert_eq!(next_download_action(&asked(0), &head(status)), retry(status));
         }
         for status in [400, 402, 405, 418, 100, 204, 304, 302] {
             assert_eq!(
-                next_transfer_step(&asked(0), &head(status)),
-                NextDownloadAction::GiveUp(TransferError::Status(status))
+                next_download_action(&asked(0), &head(status)),
+                NextDownloadAction::GiveUp(PermanentDownloadError::Status(status))
             );
         }
         for status in [404, 410] {
             assert_eq!(
-                next_transfer_step(&asked(0), &head(status)),
-                NextDownloadAction::GiveUp(TransferError::NotFound(status))
+                next_download_action(&asked(0), &head(status)),
+                NextDownloadAction::GiveUp(PermanentDownloadError::NotFound(status))
             );
         }
         for status in [301, 302, 303, 307, 308] {
             let head = DownloadResponseHead { has_location: true, ..head(status) };
-            assert_eq!(next_transfer_step(&asked(0), &head), NextDownloadAction::Follow);
+            assert_eq!(next_download_action(&asked(0), &head), NextDownloadAction::Follow);
         }
         for status in [401, 403] {
             let with = RangeRequest { with_token: true, ..asked(0) };
             assert_eq!(
-                next_transfer_step(&with, &head(status)),
-                NextDownloadAction::GiveUp(TransferError::TokenRefused(status))
+                next_download_action(&with, &head(status)),
+                NextDownloadAction::GiveUp(PermanentDownloadError::TokenRefused(status))
             );
             assert_eq!(
-                next_transfer_step(&asked(0), &head(status)),
-                NextDownloadAction::GiveUp(TransferError::TokenMissing(status))
+                next_download_action(&asked(0), &head(status)),
+                NextDownloadAction::GiveUp(PermanentDownloadError::TokenMissing(status))
             );
         }
-        assert_eq!(next_transfer_step(&asked(40), &head(416)), NextDownloadAction::Restart);
+        assert_eq!(next_download_action(&asked(40), &head(416)), NextDownloadAction::Restart);
         assert_eq!(
-            next_transfer_step(&asked(0), &head(416)),
-            NextDownloadAction::GiveUp(TransferError::Status(416))
+            next_download_action(&asked(0), &head(416)),
+            NextDownloadAction::GiveUp(PermanentDownloadError::Status(416))
         );
     }
 
@@ -373,14 +376,16 @@ mod tests {
             retry_after: Some(Duration::from_secs(seconds)),
             ..head(429)
         };
-        let step = next_transfer_step(&asked(0), &after(7));
+        let step = next_download_action(&asked(0), &after(7));
         assert!(
             matches!(step, NextDownloadAction::Retry { after: Some(wait), .. } if wait.as_secs() == 7)
         );
-        let step = next_transfer_step(&asked(0), &after(3600));
+        let step = next_download_action(&asked(0), &after(3600));
         assert_eq!(
             step,
-            NextDownloadAction::GiveUp(TransferError::RetryAfterTooLong(Duration::from_secs(3600)))
+            NextDownloadAction::GiveUp(PermanentDownloadError::RetryAfterTooLong(
+                Duration::from_secs(3600)
+            ))
         );
         assert_eq!(
             retry_backoff(1, BACKOFF_INITIAL, 0.0, Some(Duration::from_secs(60))),

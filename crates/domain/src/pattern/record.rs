@@ -9,7 +9,7 @@ use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
 use crate::pattern::confidence::retention_score;
 use crate::pattern::{
-    Confidence, PatternError, PatternId, PatternSource, PatternSourcePairId, PatternTags,
+    Confidence, PatternError, PatternId, PatternObservationId, PatternSubmitterName, PatternTags,
 };
 
 /// Minimum number of signed positive feedbacks for proposing a pattern.
@@ -73,7 +73,7 @@ pub struct Pattern {
     /// Topic tags.
     pub tags: PatternTags,
     /// The first source that submitted the pattern.
-    pub source: PatternSource,
+    pub source: PatternSubmitterName,
     /// Size of the content, in bytes.
     pub content_bytes: u32,
     /// Creation time, in Unix milliseconds.
@@ -99,14 +99,14 @@ pub struct Pattern {
     /// Id of the pending consensus proposal for this pattern, if any.
     pub proposed: Option<ProposalId>,
     /// Ids of the pattern's recent submissions, one per source, oldest first. Used for deduplication.
-    pub observations: Vec<PatternSourcePairId>,
+    pub observations: Vec<PatternObservationId>,
 }
 
 impl Pattern {
     /// Size of the pattern in bytes, as counted against storage limits: its content, four bytes per embedding
     /// dimension, and 512 bytes of overhead.
     pub fn accounted_size_bytes(&self) -> u64 {
-        storage_quota_bytes(self.content_bytes as usize, self.embedder.dimension)
+        accounted_pattern_size_bytes(self.content_bytes as usize, self.embedder.dimension)
     }
 
     /// Confidence at `now_ms`, after decay.
@@ -126,7 +126,7 @@ impl Pattern {
     }
 
     /// Number of signed positive feedbacks, and of the keys that gave them.
-    pub fn signed_positive_feedback_counts(&self) -> (u64, usize) {
+    pub fn signed_upvote_and_signer_counts(&self) -> (u64, usize) {
         let positive = self.signers.iter().filter(|signer| signer.positives > 0);
         let sum = positive.clone().fold(0_u64, |sum, it| sum.saturating_add(it.positives));
         (sum, positive.count())
@@ -143,7 +143,7 @@ impl Pattern {
     /// [`PatternError::NoCandidate`] with the current values.
     pub fn check_proposable(&self, now_ms: i64) -> Result<(), PatternError> {
         let confidence = self.confidence_at(now_ms);
-        let (positives, signers) = self.signed_positive_feedback_counts();
+        let (positives, signers) = self.signed_upvote_and_signer_counts();
         let is_candidate = confidence >= Confidence::ELEVATION
             && positives >= POSITIVES_MIN
             && signers >= SIGNERS_MIN;
@@ -181,7 +181,7 @@ impl Pattern {
 }
 
 /// Returns the bytes that a pattern counts toward the storage limits, given its content size and embedding dimension.
-pub fn storage_quota_bytes(content_bytes: usize, dimension: usize) -> u64 {
+pub fn accounted_pattern_size_bytes(content_bytes: usize, dimension: usize) -> u64 {
     content_bytes as u64 + 4 * dimension as u64 + OVERHEAD_BYTES
 }
 
@@ -255,7 +255,7 @@ impl TryFrom<StoredPattern> for Pattern {
             number: kept.number,
             embedder: Arc::new(EmbedderId { name, version, dimension }),
             tags: PatternTags::new(kept.tags).map_err(text)?,
-            source: PatternSource::new(&kept.source).map_err(text)?,
+            source: PatternSubmitterName::new(&kept.source).map_err(text)?,
             content_bytes: kept.content_bytes,
             learned_at_ms: kept.learned_at_ms,
             used_at_ms: kept.used_at_ms,
@@ -275,7 +275,7 @@ impl TryFrom<StoredPattern> for Pattern {
                 }
             }),
             proposed: kept.proposed.map(ProposalId),
-            observations: kept.observations.into_iter().map(PatternSourcePairId).collect(),
+            observations: kept.observations.into_iter().map(PatternObservationId).collect(),
         })
     }
 }

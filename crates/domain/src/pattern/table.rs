@@ -21,7 +21,8 @@ use crate::pattern::record::{self, OBSERVATIONS_MAX, SIGNERS_MAX};
 use crate::pattern::view::{NearDuplicate, PatternCountAndSize, PatternTableSnapshot};
 use crate::pattern::{
     Confidence, FeedbackSigner, Pattern, PatternConsensusAcceptance, PatternDraft,
-    PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSource, PatternSourcePairId,
+    PatternEmbedding, PatternError, PatternId, PatternLimits, PatternObservationId,
+    PatternSubmitterName,
 };
 
 /// Maximum number of embedders with stored patterns: the node's own, plus a few earlier or foreign ones.
@@ -72,7 +73,7 @@ impl PatternSubmitOutcome {
 
 /// Result of storing a pattern with [`PatternTable::learn`], with its near-duplicates and the patterns evicted for it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PatternLearnResult {
+pub struct PatternInsertReport {
     /// The pattern as it is now stored.
     pub pattern: Arc<Pattern>,
     /// Whether the pattern is new, known or merged.
@@ -95,7 +96,7 @@ struct EmbeddingLocation {
 pub struct PatternTable {
     view: PatternTableSnapshot,
     locations: HashMap<PatternId, EmbeddingLocation>,
-    sources: HashMap<PatternSource, PatternCountAndSize>,
+    sources: HashMap<PatternSubmitterName, PatternCountAndSize>,
     /// Patterns that were proposed to the federation and await its vote, with their proposal ids.
     proposed: HashMap<PatternId, ProposalId>,
     /// Sequence number of the last pattern.
@@ -124,7 +125,7 @@ impl PatternTable {
     ///
     /// # Errors
     /// [`PatternError`] if the vector has the wrong dimension, or there are too many embedders.
-    pub fn restore(
+    pub fn load_persisted_pattern(
         &mut self,
         mut pattern: Pattern,
         unit_vector: &[f32],
@@ -169,11 +170,11 @@ impl PatternTable {
     ///
     /// # Errors
     /// [`PatternError`] if the pattern has no embedding, or a capacity limit cannot be met.
-    pub fn learn(
+    pub fn insert_or_merge(
         &mut self,
         draft: &PatternDraft,
         now_ms: i64,
-    ) -> Result<PatternLearnResult, PatternError> {
+    ) -> Result<PatternInsertReport, PatternError> {
         let position = draft.embedding.as_ref().ok_or(PatternError::TextOrEmbedding)?;
         let (id, observation) = draft.pattern_and_observation_ids(position.embedder())?;
         let mut similar = self.view.find_near_duplicates(position, id);
@@ -193,13 +194,13 @@ impl PatternTable {
             }
         };
         similar.retain(|it| !evicted.contains(&it.id));
-        Ok(PatternLearnResult { pattern, learning, similar, evicted })
+        Ok(PatternInsertReport { pattern, learning, similar, evicted })
     }
 
     fn add_supporting_observation(
         &mut self,
         id: PatternId,
-        observation: PatternSourcePairId,
+        observation: PatternObservationId,
         now_ms: i64,
     ) -> Result<Arc<Pattern>, PatternError> {
         self.update_pattern(id, |pattern| {
@@ -217,11 +218,14 @@ impl PatternTable {
         draft: &PatternDraft,
         embedding: &PatternEmbedding,
         id: PatternId,
-        observation: PatternSourcePairId,
+        observation: PatternObservationId,
         now_ms: i64,
     ) -> Result<(Arc<Pattern>, Vec<PatternId>), PatternError> {
         let index = self.find_or_create_index(embedding.embedder())?;
-        let size = record::storage_quota_bytes(draft.content.len(), embedding.unit_vector().len());
+        let size = record::accounted_pattern_size_bytes(
+            draft.content.len(),
+            embedding.unit_vector().len(),
+        );
         let evicted = self.evict_until_fits(&draft.source, size, now_ms)?;
         let pattern = Arc::new(Pattern {
             id,
@@ -319,7 +323,11 @@ impl PatternTable {
     ///
     /// # Errors
     /// [`PatternError::Unknown`].
-    pub fn pin(&mut self, id: PatternId, is_pinned: bool) -> Result<Arc<Pattern>, PatternError> {
+    pub fn set_pinned(
+        &mut self,
+        id: PatternId,
+        is_pinned: bool,
+    ) -> Result<Arc<Pattern>, PatternError> {
         self.update_pattern(id, |pattern| pattern.is_pinned = is_pinned)
     }
 
@@ -405,7 +413,7 @@ impl PatternTable {
     }
 
     /// Interns a source name, so that its patterns share one allocation.
-    fn intern_source(&self, source: &PatternSource) -> PatternSource {
+    fn intern_source(&self, source: &PatternSubmitterName) -> PatternSubmitterName {
         self.sources.get_key_value(source).map_or(source, |(known, _)| known).clone()
     }
 

@@ -14,7 +14,7 @@ pub(crate) fn position(numbers: &[f64]) -> PatternEmbedding {
 
 pub(crate) fn lesson(content: &str, tags: &[&str], source: &str, numbers: &[f64]) -> PatternDraft {
     let tags = PatternTags::new(tags.iter().map(|&tag| tag.to_owned()).collect()).unwrap();
-    let source = PatternSource::new(source).unwrap();
+    let source = PatternSubmitterName::new(source).unwrap();
     PatternDraft::new(content, tags, source, Some(position(numbers))).unwrap()
 }
 
@@ -26,7 +26,7 @@ pub(crate) fn full() -> Pattern {
         number: 7,
         embedder: Arc::new(embedder(3)),
         tags: PatternTags::new(vec!["b".into(), "\u{6f22}".into(), "a".into()]).unwrap(),
-        source: PatternSource::new("node:1").unwrap(),
+        source: PatternSubmitterName::new("node:1").unwrap(),
         content_bytes: 12,
         learned_at_ms: 1_767_225_600_123,
         used_at_ms: 1_767_225_600_124,
@@ -44,7 +44,7 @@ pub(crate) fn full() -> Pattern {
             at_ms: 1_767_225_600_125,
         }),
         proposed: Some(ProposalId([8; 32])),
-        observations: vec![PatternSourcePairId([2; 16]), PatternSourcePairId([3; 16])],
+        observations: vec![PatternObservationId([2; 16]), PatternObservationId([3; 16])],
     }
 }
 
@@ -78,7 +78,7 @@ fn an_id_is_of_what_is_said_with_its_tags_and_embedder_and_not_of_who_says_it() 
 
 #[test]
 fn each_value_has_its_bounds() {
-    let source = || PatternSource::new("s").unwrap();
+    let source = || PatternSubmitterName::new("s").unwrap();
     let of_content =
         |len| PatternDraft::new(&"x".repeat(len), PatternTags::default(), source(), None);
     assert_eq!(of_content(0).unwrap_err(), PatternError::Content { found: 0 });
@@ -96,10 +96,10 @@ fn each_value_has_its_bounds() {
         assert_eq!(tags(vec![tag.to_owned()]), Err(PatternError::Tag), "{tag:?}");
     }
     for name in ["a", "node:1.b-c_d", &"x".repeat(SOURCE_CHARS_MAX)] {
-        assert!(PatternSource::new(name).is_ok(), "{name}");
+        assert!(PatternSubmitterName::new(name).is_ok(), "{name}");
     }
     for name in ["", "a b", "a/b", "\u{e9}", &"x".repeat(SOURCE_CHARS_MAX + 1)] {
-        assert_eq!(PatternSource::new(name), Err(PatternError::Source), "{name}");
+        assert_eq!(PatternSubmitterName::new(name), Err(PatternError::Source), "{name}");
     }
 }
 
@@ -187,9 +187,9 @@ proptest! {
 
     #[test]
     fn the_same_text_of_a_same_text_is_itself(text in any::<String>()) {
-        let same = normalize_text(&text);
-        prop_assert_eq!(&normalize_text(&same), &same);
-        prop_assert_eq!(normalize_text(&text.replace('\n', " \r\n")), same);
+        let same = normalize_unicode_and_line_ends(&text);
+        prop_assert_eq!(&normalize_unicode_and_line_ends(&same), &same);
+        prop_assert_eq!(normalize_unicode_and_line_ends(&text.replace('\n', " \r\n")), same);
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use crate::embedding::EmbedderId;
 use crate::pattern::index::{SearchHit, VectorIndex, VectorSearchParams};
 use crate::pattern::{
-    Pattern, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSource, PatternTags,
-    RECALL_MAX, SIMILAR_PATTERNS_MAX, SIMILARITY_DEFAULT,
+    Pattern, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
+    PatternTags, RECALL_MAX, SIMILAR_PATTERNS_MAX, SIMILARITY_DEFAULT,
 };
 
 /// A validated similarity search over stored patterns.
@@ -34,7 +34,7 @@ pub struct RecallFilter {
     /// Tags that must all be present.
     pub tags: PatternTags,
     /// Required source, if any.
-    pub source: Option<PatternSource>,
+    pub source: Option<PatternSubmitterName>,
     /// If set, matches only patterns that consensus has (or has not) accepted.
     pub is_elevated: Option<bool>,
 }

@@ -50,7 +50,7 @@ impl PreferenceKind {
 
     /// Allowed values of this category, each with its system prompt sentence; empty for custom preferences, which are
     /// free text.
-    pub const fn vocabulary(self) -> &'static [AllowedPreferenceValue] {
+    pub const fn allowed_values(self) -> &'static [AllowedPreferenceValue] {
         match self {
             Self::Language => vocabulary::LANGUAGES,
             Self::Style => vocabulary::STYLES,
@@ -191,7 +191,7 @@ fn join_with_commas(names: &[&str]) -> String {
 }
 
 fn describe_allowed_values(kind: PreferenceKind) -> String {
-    let words: Vec<&str> = kind.vocabulary().iter().map(|word| word.value).collect();
+    let words: Vec<&str> = kind.allowed_values().iter().map(|word| word.value).collect();
     format!("one of {}", join_with_commas(&words))
 }
 
@@ -212,7 +212,7 @@ impl ValidatedPreference {
         let value = match setting.kind {
             PreferenceKind::Custom => validate_custom_value(&setting.name, value)?,
             kind => {
-                let word = kind.vocabulary().iter().find(|word| word.matches_name(value));
+                let word = kind.allowed_values().iter().find(|word| word.matches_name(value));
                 word.ok_or(InvalidPreference::Value(kind))?.value.to_owned()
             }
         };
@@ -231,7 +231,7 @@ impl ValidatedPreference {
 
     /// The sentence that states this preference in the system prompt.
     pub fn system_prompt_sentence(&self) -> PreferencePromptSentence<'_> {
-        let word = self.slot.kind.vocabulary().iter().find(|word| word.value == self.value);
+        let word = self.slot.kind.allowed_values().iter().find(|word| word.value == self.value);
         match word {
             Some(word) => PreferencePromptSentence::Fixed(word.sentence),
             None => PreferencePromptSentence::Note { name: &self.slot.name, note: &self.value },

@@ -287,7 +287,7 @@ impl CandidatePreferenceValues {
         }
         let known = self.values.get(value).copied();
         if known.is_none() {
-            self.evict_weakest();
+            self.evict_least_confident_value();
         }
         let weight = match known {
             None => PreferenceValueStats { confidence: INITIAL_CONFIDENCE, observations: 1, at_ms },
@@ -298,7 +298,7 @@ impl CandidatePreferenceValues {
             },
         };
         self.values.insert(value.to_owned(), weight);
-        let has_replaced = self.try_promote(value, weight.confidence);
+        let has_replaced = self.activate_if_confident(value, weight.confidence);
         let effect = match self.active_value() == Some(value) {
             true if has_replaced => PreferenceProfileChange::Switched,
             true if !was_active => PreferenceProfileChange::Activated,
@@ -311,7 +311,7 @@ impl CandidatePreferenceValues {
     /// Makes `value` the active preference if its confidence is high enough. Returns whether it replaced another value.
     ///
     /// Only the observed value gains confidence, so no other needs checking.
-    fn try_promote(&mut self, value: &str, confidence: f64) -> bool {
+    fn activate_if_confident(&mut self, value: &str, confidence: f64) -> bool {
         if confidence < ACTIVE_CONFIDENCE_MIN || self.incumbent.as_deref() == Some(value) {
             return false;
         }
@@ -333,7 +333,7 @@ impl CandidatePreferenceValues {
     }
 
     /// Evicts the least confident value if the setting has too many, but never the one in effect.
-    fn evict_weakest(&mut self) {
+    fn evict_least_confident_value(&mut self) {
         if self.values.len() < VALUES_MAX {
             return;
         }

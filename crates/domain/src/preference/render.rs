@@ -27,7 +27,7 @@ pub struct RenderedPreferences {
 /// Renders the active preferences of a profile, deterministically.
 ///
 /// Language, style, verbosity and code style come first, then notes by descending confidence.
-pub fn render(profile: &PreferenceProfile) -> RenderedPreferences {
+pub fn render_preferences_prompt(profile: &PreferenceProfile) -> RenderedPreferences {
     let mut active = profile.active_entries();
     let is_note =
         |entry: &PreferenceWithConfidence| entry.choice.setting().kind() == PreferenceKind::Custom;

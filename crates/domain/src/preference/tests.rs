@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::choice::{NAME_CHARS_MAX, NOTE_CHARS_MAX};
 use super::profile::{ACTIVE_CONFIDENCE_MIN, LEAD, VALUES_MAX};
-use super::render::{INCLUDED_MAX, TEXT_BYTES_MAX, render};
+use super::render::{INCLUDED_MAX, TEXT_BYTES_MAX, render_preferences_prompt};
 use super::*;
 
 fn choice(kind: PreferenceKind, value: &str) -> ValidatedPreference {
@@ -50,7 +50,7 @@ fn every_word_is_a_choice_with_a_sentence_of_its_own() {
     let mut sentences = std::collections::BTreeSet::new();
     for kind in PreferenceKind::ALL {
         assert_eq!(PreferenceKind::parse(&kind.as_str().to_uppercase()), Ok(kind));
-        for word in kind.vocabulary() {
+        for word in kind.allowed_values() {
             let chosen = choice(kind, &word.value.to_uppercase().replace('_', "-"));
             assert_eq!((chosen.value(), chosen.setting().key()), (word.value, None));
             assert_eq!(chosen.system_prompt_sentence().to_string(), word.sentence);
@@ -79,7 +79,7 @@ fn what_is_not_in_the_vocabulary_is_refused_and_what_there_is_is_told() {
         {
             let refused = ValidatedPreference::parse(slot(kind), value).unwrap_err();
             assert_eq!(refused, InvalidPreference::Value(kind), "{value:?}");
-            assert!(refused.to_string().contains(kind.vocabulary()[0].value));
+            assert!(refused.to_string().contains(kind.allowed_values()[0].value));
         }
         let refused = PreferenceSetting::parse(kind, Some("commit")).unwrap_err();
         assert_eq!((refused.clone(), refused.field()), (InvalidPreference::Key(kind), "key"));
@@ -291,7 +291,7 @@ fn places_do_not_compete() {
 
 #[test]
 fn the_weakest_value_makes_room_and_never_the_incumbent() {
-    let words = PreferenceKind::Language.vocabulary();
+    let words = PreferenceKind::Language.allowed_values();
     let first = choice(PreferenceKind::Language, words[0].value);
     let mut profile = after(&[(&first, 7)]);
     for word in &words[1..40] {
@@ -330,7 +330,10 @@ fn only_so_many_notes_are_kept() {
 
 #[test]
 fn what_is_told_is_ours_but_for_the_notes() {
-    assert_eq!(render(&PreferenceProfile::default()), RenderedPreferences::default());
+    assert_eq!(
+        render_preferences_prompt(&PreferenceProfile::default()),
+        RenderedPreferences::default()
+    );
     let profile = after(&[
         (&note("shell", "fish").unwrap(), 7),
         (&note("editor", "vim").unwrap(), 6),
@@ -340,7 +343,7 @@ fn what_is_told_is_ours_but_for_the_notes() {
         (&choice(PreferenceKind::Language, "German"), 6),
         (&note("os", "linux").unwrap(), 5),
     ]);
-    let rendered = render(&profile);
+    let rendered = render_preferences_prompt(&profile);
     assert_eq!(
         rendered.text.as_deref().unwrap(),
         "How the person who asks likes to be answered. What stands between quotation marks is a \
@@ -363,7 +366,7 @@ fn what_is_told_has_a_limit_and_what_is_left_out_is_counted() {
         let chosen = note(&name, &format!("{}{number}", "v".repeat(38))).unwrap();
         (0..6).for_each(|_| _ = profile.record_choice(&chosen, 0, 32).unwrap());
     }
-    let rendered = render(&profile);
+    let rendered = render_preferences_prompt(&profile);
     assert!(rendered.text.unwrap().len() <= TEXT_BYTES_MAX);
     assert!(rendered.included.len() >= 8 && rendered.included.len() + rendered.left_out == 32);
     let mut profile = PreferenceProfile::default();
@@ -371,8 +374,8 @@ fn what_is_told_has_a_limit_and_what_is_left_out_is_counted() {
         let chosen = note(&format!("n{number}"), "v").unwrap();
         (0..6).for_each(|_| _ = profile.record_choice(&chosen, 0, 32).unwrap());
     }
-    assert_eq!(render(&profile).included.len(), INCLUDED_MAX);
-    assert_eq!(render(&profile).left_out, 16);
+    assert_eq!(render_preferences_prompt(&profile).included.len(), INCLUDED_MAX);
+    assert_eq!(render_preferences_prompt(&profile).left_out, 16);
 }
 
 #[test]
@@ -418,7 +421,7 @@ fn some_choice() -> impl Strategy<Value = ValidatedPreference> {
     let known = (0..3_usize, 0..4_usize).prop_map(|(kind, word)| {
         let kind =
             [PreferenceKind::Language, PreferenceKind::Style, PreferenceKind::CodeStyle][kind];
-        choice(kind, kind.vocabulary()[word].value)
+        choice(kind, kind.allowed_values()[word].value)
     });
     let noted = ("[ab]", "[xyz]").prop_map(|(name, value)| note(&name, &value).unwrap());
     prop_oneof![known, noted]
@@ -462,7 +465,7 @@ proptest! {
             let Ok(chosen) = note(name, value) else { continue };
             (0..6).for_each(|_| _ = profile.record_choice(&chosen, 0, 32));
         }
-        let Some(text) = render(&profile).text else { return Ok(()) };
+        let Some(text) = render_preferences_prompt(&profile).text else { return Ok(()) };
         prop_assert!(text.len() <= TEXT_BYTES_MAX && text.is_ascii());
         let has_marks = text.contains(['<', '>', '[', ']', '{', '}', '|', '`', '\'', '\\', '\r']);
         prop_assert!(!has_marks, "{}", text);

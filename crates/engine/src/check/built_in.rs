@@ -1,11 +1,15 @@
 //! The built-in engine as a checker, which reads a batch of tokens per forward pass.
 
-use bizra_domain::inference::check::{AnswerEvidence, ClaimedAnswer, candidate_count};
+use bizra_domain::inference::check::{
+    ClaimedAnswer, ModelCheckEvidence, top_logits_needed_for_check,
+};
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use futures_util::FutureExt;
 
-use super::{Prediction, RawAnswer, TeacherForcing, TokenPiece, read_answer};
-use crate::generate::{GenerateLimits, backend_failure, bad_request_error, map_forward_error};
+use super::{
+    AnswerTextWithMarkup, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer,
+};
+use crate::generate::{GenerateLimits, backend_failed_error, bad_request_error, map_forward_error};
 use crate::model::EdgeModel;
 use crate::sampler::{Candidate, Sampler};
 use crate::session::{ForwardPassError, InferenceSession};
@@ -13,7 +17,7 @@ use crate::session::{ForwardPassError, InferenceSession};
 /// Extra KV cache, in tokens, for a tokenization that is longer than the canonical one.
 const SPARE_TOKENS: usize = 64;
 
-struct BuiltInChecker<'m> {
+struct BuiltInTeacherForcing<'m> {
     model: &'m EdgeModel,
     session: InferenceSession<'m>,
     /// Tokens in the session's KV cache.
@@ -25,13 +29,13 @@ struct BuiltInChecker<'m> {
     should_stop: &'m dyn Fn() -> bool,
 }
 
-impl BuiltInChecker<'_> {
+impl BuiltInTeacherForcing<'_> {
     fn piece(&self, id: u32) -> TokenPiece {
         TokenPiece { id, bytes: self.model.vocabulary().token_bytes(id).to_vec() }
     }
 }
 
-impl TeacherForcing for BuiltInChecker<'_> {
+impl TeacherForcing for BuiltInTeacherForcing<'_> {
     type Error = BackendError;
 
     async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, BackendError> {
@@ -42,7 +46,7 @@ impl TeacherForcing for BuiltInChecker<'_> {
         &mut self,
         answer: &[u32],
         from: usize,
-    ) -> Result<Vec<Prediction>, BackendError> {
+    ) -> Result<Vec<TopTokenLogits>, BackendError> {
         let all = [&self.prompt, answer].concat();
         // The logits at this token are the first prediction.
         let first = self.prompt.len() + from - 1;
@@ -73,8 +77,9 @@ impl TeacherForcing for BuiltInChecker<'_> {
             |top: Vec<Candidate>| top.iter().map(|it| (self.piece(it.token), it.logit)).collect();
         let predictions =
             predictions.into_iter().map(|it| it.map(with_text)).collect::<Option<_>>();
-        predictions
-            .ok_or_else(|| backend_failure("the model is broken: its logits are NaN or infinite"))
+        predictions.ok_or_else(|| {
+            backend_failed_error("the model is broken: its logits are NaN or infinite")
+        })
     }
 }
 
@@ -85,41 +90,41 @@ impl TeacherForcing for BuiltInChecker<'_> {
 /// [`BackendError::Rejected`] if the chat template rejects the conversation, [`BackendError::TooLong`] if prompt and
 /// answer exceed the context window, [`BackendError::Cancelled`] if `should_stop` returns true, and
 /// [`BackendError::Failed`] if the model is broken.
-pub fn check_answer(
+pub fn check_model_generated_answer(
     model: &EdgeModel,
     request: &InferenceRequest,
     answer: &ClaimedAnswer,
     limits: GenerateLimits,
     should_stop: &dyn Fn() -> bool,
-) -> Result<AnswerEvidence, BackendError> {
-    let forced = request.required_tool_call_as_json_schema();
+) -> Result<ModelCheckEvidence, BackendError> {
+    let forced = request.forced_call_as_structured_output();
     let prompt =
         model.prompt_tokens(forced.as_ref().unwrap_or(request)).map_err(bad_request_error)?;
     if prompt.is_empty() {
         return Err(bad_request_error("the prompt is empty after tokenization"));
     }
-    let raw = RawAnswer::from_text(request, answer);
+    let raw = AnswerTextWithMarkup::from_text(request, answer);
     let answer_tokens: usize = raw.pieces.iter().map(|it| model.encode(it).len()).sum();
     let context = model.properties().context_length.min(limits.context_tokens_max);
     let (prompt_tokens, tokens) = (prompt.len(), prompt.len() + answer_tokens);
     if tokens > context {
         return Err(BackendError::TooLong { tokens, context });
     }
-    let mut checker = BuiltInChecker {
+    let mut checker = BuiltInTeacherForcing {
         model,
         session: model
-            .session(tokens + answer_tokens / 4 + SPARE_TOKENS)
+            .new_session(tokens + answer_tokens / 4 + SPARE_TOKENS)
             .map_err(map_forward_error)?,
         cached: Vec::new(),
         prompt,
         sampler: Sampler::new(&request.sampling, 0),
-        candidate_count: candidate_count(&request.sampling)
+        candidate_count: top_logits_needed_for_check(&request.sampling)
             .ok_or_else(|| bad_request_error("the sampler has too many candidates"))?,
         batch_tokens: limits.prefill_chunk_tokens,
         should_stop,
     };
     // This checker never waits.
-    let read = read_answer(&mut checker, request, &raw)
+    let read = teacher_force_answer(&mut checker, request, &raw)
         .now_or_never()
         .ok_or(BackendError::Cancelled)??;
     Ok(read.into_evidence(request, answer, prompt_tokens))

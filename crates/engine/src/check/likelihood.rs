@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::LazyLock;
 
-use bizra_domain::inference::check::Discrepancy;
-use bizra_domain::inference::{Sampling, TEMPERATURE_DEFAULT};
+use bizra_domain::inference::check::GenerationDiscrepancy;
+use bizra_domain::inference::{SamplingParams, TEMPERATURE_DEFAULT};
 
 use crate::sampler::{
-    Candidate, UniformDraws, by_logit_descending, cumulative_weights, truncate_candidates,
+    Candidate, LlamaCppUniformRng, apply_top_k_top_p_min_p, by_logit_descending, cumulative_weights,
 };
 
 /// Standard deviations of the logit noise that rounding may cause. Between builds of llama.cpp, a model of 135
@@ -56,7 +56,7 @@ pub(super) const GAP_MAX: f32 = 1.5;
 
 /// One token of an answer, with the model's prediction at its position.
 #[derive(Clone, Debug)]
-pub(super) struct ScoredToken {
+pub(super) struct TokenWithCandidates {
     pub(super) token: u32,
     /// The likeliest tokens, the likeliest first.
     pub(super) candidates: Vec<Candidate>,
@@ -65,16 +65,20 @@ pub(super) struct ScoredToken {
 }
 
 /// Whether the sampler could have selected `token` from `candidates`, allowing for rounding.
-pub(super) fn is_possible(token: u32, candidates: &[Candidate], sampling: &Sampling) -> bool {
+pub(super) fn could_sample_token(
+    token: u32,
+    candidates: &[Candidate],
+    sampling: &SamplingParams,
+) -> bool {
     let mut raised = candidates.to_vec();
     raised.iter_mut().filter(|it| it.token == token).for_each(|it| it.logit += GAP_MAX);
     raised.sort_by(by_logit_descending);
-    truncate_candidates(&mut raised, sampling);
+    apply_top_k_top_p_min_p(&mut raised, sampling);
     raised.iter().any(|it| it.token == token)
 }
 
 /// Outcome of one simulated run of the sampler.
-struct SamplerRun {
+struct SimulatedSamplerOutcome {
     /// Random numbers that select the answer's token; empty if it is no candidate.
     selecting: Range<f64>,
     has_one_candidate: bool,
@@ -82,7 +86,7 @@ struct SamplerRun {
 
 /// The writer's position in the seed's random sequence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct DrawState {
+struct RngStreamPosition {
     /// Whether the writer skips the draw when one candidate is left, as llama.cpp b9222 does.
     skips_draws: bool,
     /// Number of random numbers used so far.
@@ -91,18 +95,23 @@ struct DrawState {
 
 /// An explanation of an answer, with the likelihood of its tokens so far.
 #[derive(Clone)]
-struct Hypothesis {
+struct GenerationHypothesis {
     /// Difference from the claim; `None` if the writer is honest.
-    discrepancy: Option<Discrepancy>,
+    discrepancy: Option<GenerationDiscrepancy>,
     noise: f32,
     temperature: f64,
     /// Probability of each position in the random sequence; empty if the seed is not replayed.
-    states: Vec<(DrawState, f64)>,
+    states: Vec<(RngStreamPosition, f64)>,
     log_likelihood: f64,
 }
 
-impl Hypothesis {
-    fn observe(&mut self, runs: &[SamplerRun], outlier_probability: f64, draws: &[f64]) {
+impl GenerationHypothesis {
+    fn update_likelihood_for_token(
+        &mut self,
+        runs: &[SimulatedSamplerOutcome],
+        outlier_probability: f64,
+        draws: &[f64],
+    ) {
         let rate =
             if self.noise < SUBSTITUTE_NOISE[1] { OUTLIER_RATE } else { UNRELATED_OUTLIER_RATE };
         let (share, outlier) = ((1.0 - rate) / runs.len() as f64, rate * outlier_probability);
@@ -111,7 +120,7 @@ impl Hypothesis {
             self.log_likelihood += (share * widths + outlier).ln();
             return;
         }
-        self.log_likelihood += self.advance(|state| {
+        self.log_likelihood += self.forward_algorithm_step(|state| {
             let mut by_draws = [0.0, outlier, 0.0];
             for run in runs.iter().filter(|run| run.selecting.contains(&draws[state.used])) {
                 by_draws[usize::from(!(state.skips_draws && run.has_one_candidate))] += share;
@@ -121,21 +130,26 @@ impl Hypothesis {
     }
 
     /// Follows a token at which a grammar may have rejected the first draw.
-    fn skip(&mut self) {
-        self.advance(|state| if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] });
+    fn advance_past_constrained_token(&mut self) {
+        self.forward_algorithm_step(|state| {
+            if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] }
+        });
     }
 
     /// Moves every state by one token, and returns that token's log likelihood. `likelihoods` gives the token's
     /// probability in a state, split by whether it took 0, 1 or 2 random numbers.
-    fn advance(&mut self, likelihoods: impl Fn(DrawState) -> [f64; 3]) -> f64 {
-        let mut next: BTreeMap<DrawState, f64> = BTreeMap::new();
+    fn forward_algorithm_step(
+        &mut self,
+        likelihoods: impl Fn(RngStreamPosition) -> [f64; 3],
+    ) -> f64 {
+        let mut next: BTreeMap<RngStreamPosition, f64> = BTreeMap::new();
         let mut total = 0.0;
         for &(state, probability) in &self.states {
             let by_draws = likelihoods(state).map(|it| it * probability);
             let sum: f64 = by_draws.iter().sum();
             total += sum;
             let mut add =
-                |used, mass| *next.entry(DrawState { used, ..state }).or_default() += mass;
+                |used, mass| *next.entry(RngStreamPosition { used, ..state }).or_default() += mass;
             for (count, mass) in by_draws.into_iter().enumerate() {
                 let slipped = if count == 1 { 0.0 } else { SLIP_RATE * sum };
                 add(state.used + count, mass * (1.0 - 2.0 * SLIP_RATE - RESTART_RATE) + slipped);
@@ -150,7 +164,7 @@ impl Hypothesis {
 
 /// Standard normal numbers, fixed so that a check always gives the same result (Box and Muller, 1958).
 static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
-    let mut draws = UniformDraws::new(0);
+    let mut draws = LlamaCppUniformRng::new(0);
     let mut normal = || {
         let radius = (-2.0 * (1.0 - draws.draw()).ln()).sqrt();
         (radius * (std::f64::consts::TAU * draws.draw()).cos()) as f32
@@ -160,10 +174,10 @@ static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
 });
 
 /// Returns the candidates that remain in each of [`RUNS`] runs with this `noise`.
-fn simulate(
+fn simulate_noisy_candidate_sets(
     candidates: &[Candidate],
     noise: f32,
-    sampling: &Sampling,
+    sampling: &SamplingParams,
     normals: &mut impl Iterator<Item = f32>,
 ) -> Vec<Vec<Candidate>> {
     let run = |_| {
@@ -171,20 +185,24 @@ fn simulate(
             |(it, normal): (&Candidate, f32)| Candidate { logit: it.logit + noise * normal, ..*it };
         let mut noisy: Vec<Candidate> = candidates.iter().zip(&mut *normals).map(perturb).collect();
         noisy.sort_unstable_by(by_logit_descending);
-        truncate_candidates(&mut noisy, sampling);
+        apply_top_k_top_p_min_p(&mut noisy, sampling);
         noisy
     };
     (0..RUNS).map(run).collect()
 }
 
-fn locate_token(token: u32, candidates: &[Candidate], temperature: f64) -> SamplerRun {
+fn token_cdf_interval(
+    token: u32,
+    candidates: &[Candidate],
+    temperature: f64,
+) -> SimulatedSamplerOutcome {
     let selecting = candidates.iter().position(|it| it.token == token).map(|index| {
         let sums = cumulative_weights(candidates, temperature);
         let (before, total) =
             (index.checked_sub(1).map_or(0.0, |it| sums[it]), sums[sums.len() - 1]);
         before / total..sums[index] / total
     });
-    SamplerRun {
+    SimulatedSamplerOutcome {
         selecting: selecting.unwrap_or_default(),
         has_one_candidate: candidates.len() == 1,
     }
@@ -192,18 +210,19 @@ fn locate_token(token: u32, candidates: &[Candidate], temperature: f64) -> Sampl
 
 /// Probability of `token` if it is an outlier: that of the untruncated distribution.
 fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
-    let Range { start, end } = locate_token(token, candidates, 1.0).selecting;
+    let Range { start, end } = token_cdf_interval(token, candidates, 1.0).selecting;
     (end - start).max(1e-6)
 }
 
-fn hypotheses(sampling: &Sampling) -> Vec<Hypothesis> {
+fn initial_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypothesis> {
     let temperature = sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
     let is_seeded = sampling.seed.is_some() && temperature > 0.0;
     let new = |discrepancy, noise, temperature| {
-        let start = [false, true].map(|skips_draws| (DrawState { skips_draws, used: 0 }, 0.5));
-        let replays = is_seeded && discrepancy != Some(Discrepancy::Seed);
+        let start =
+            [false, true].map(|skips_draws| (RngStreamPosition { skips_draws, used: 0 }, 0.5));
+        let replays = is_seeded && discrepancy != Some(GenerationDiscrepancy::Seed);
         let states = if replays { start.into() } else { Vec::new() };
-        Hypothesis { discrepancy, noise, temperature, states, log_likelihood: 0.0 }
+        GenerationHypothesis { discrepancy, noise, temperature, states, log_likelihood: 0.0 }
     };
     let mut all = Vec::new();
     for noise in ROUNDING_NOISE {
@@ -211,22 +230,28 @@ fn hypotheses(sampling: &Sampling) -> Vec<Hypothesis> {
         if temperature > 0.0 {
             let others =
                 [(temperature - TEMPERATURE_ERROR).max(0.0), temperature + TEMPERATURE_ERROR];
-            all.extend(others.map(|other| new(Some(Discrepancy::Temperature), noise, other)));
+            all.extend(
+                others.map(|other| new(Some(GenerationDiscrepancy::Temperature), noise, other)),
+            );
         }
     }
-    all.extend(is_seeded.then(|| new(Some(Discrepancy::Seed), ROUNDING_NOISE[1], temperature)));
-    all.extend(SUBSTITUTE_NOISE.map(|noise| new(Some(Discrepancy::Weights), noise, temperature)));
+    all.extend(
+        is_seeded.then(|| new(Some(GenerationDiscrepancy::Seed), ROUNDING_NOISE[1], temperature)),
+    );
+    all.extend(
+        SUBSTITUTE_NOISE.map(|noise| new(Some(GenerationDiscrepancy::Weights), noise, temperature)),
+    );
     all
 }
 
 /// Returns the random numbers that an answer of up to `tokens` tokens can use.
-fn seeded_draws(sampling: &Sampling, tokens: usize) -> Vec<f64> {
-    let mut seeded = UniformDraws::new(sampling.seed.unwrap_or_default());
+fn seeded_draws(sampling: &SamplingParams, tokens: usize) -> Vec<f64> {
+    let mut seeded = LlamaCppUniformRng::new(sampling.seed.unwrap_or_default());
     (0..=2 * tokens).map(|_| seeded.draw()).collect()
 }
 
 /// Returns the candidates that are likely enough to be simulated.
-fn without_tail<'c>(candidates: &'c [Candidate], sampling: &Sampling) -> &'c [Candidate] {
+fn without_tail<'c>(candidates: &'c [Candidate], sampling: &SamplingParams) -> &'c [Candidate] {
     let tail_gap = TAIL_GAP * sampling.temperature.unwrap_or_default().max(1.0) as f32;
     let least = candidates.first().map_or(0.0, |top| top.logit - tail_gap);
     &candidates[..candidates.partition_point(|it| it.logit >= least)]
@@ -235,17 +260,18 @@ fn without_tail<'c>(candidates: &'c [Candidate], sampling: &Sampling) -> &'c [Ca
 /// Replay of an honest writer's sampler while the tokens are still being recovered, to choose between tokens that the
 /// text allows equally.
 pub(super) struct HonestSamplerReplay<'s> {
-    sampling: &'s Sampling,
+    sampling: &'s SamplingParams,
     draws: Vec<f64>,
-    initial: Hypothesis,
+    initial: GenerationHypothesis,
     /// The tokens replayed so far, each with the state after it.
-    steps: Vec<(u32, Hypothesis)>,
+    steps: Vec<(u32, GenerationHypothesis)>,
 }
 
 impl<'s> HonestSamplerReplay<'s> {
     /// Starts the replay of up to `tokens_max` tokens. `None` if neither a seed nor greedy decoding determines them.
-    pub(super) fn new(sampling: &'s Sampling, tokens_max: usize) -> Option<Self> {
-        let initial = hypotheses(sampling).into_iter().rfind(|it| it.discrepancy.is_none())?;
+    pub(super) fn new(sampling: &'s SamplingParams, tokens_max: usize) -> Option<Self> {
+        let initial =
+            initial_hypotheses(sampling).into_iter().rfind(|it| it.discrepancy.is_none())?;
         (sampling.seed.is_some() || sampling.temperature == Some(0.0)).then(|| Self {
             sampling,
             draws: seeded_draws(sampling, tokens_max),
@@ -266,15 +292,21 @@ impl<'s> HonestSamplerReplay<'s> {
                 self.steps.truncate(position);
                 let mut state = self.steps.last().map_or(&self.initial, |step| &step.1).clone();
                 let mut normals = NORMALS.iter().copied().cycle();
-                let runs = simulate(
+                let runs = simulate_noisy_candidate_sets(
                     without_tail(candidates, self.sampling),
                     state.noise,
                     self.sampling,
                     &mut normals,
                 );
-                let runs: Vec<_> =
-                    runs.iter().map(|run| locate_token(token, run, state.temperature)).collect();
-                state.observe(&runs, outlier_probability(token, candidates), &self.draws);
+                let runs: Vec<_> = runs
+                    .iter()
+                    .map(|run| token_cdf_interval(token, run, state.temperature))
+                    .collect();
+                state.update_likelihood_for_token(
+                    &runs,
+                    outlier_probability(token, candidates),
+                    &self.draws,
+                );
                 self.steps.push((token, state));
             }
             log_likelihood = self.steps[position].1.log_likelihood;
@@ -286,31 +318,36 @@ impl<'s> HonestSamplerReplay<'s> {
 /// Returns the natural log of how much likelier `tokens` are from a dishonest writer than from an honest one, and the
 /// discrepancy that explains them best. Without a seed in `sampling`, only the tokens' probabilities are used.
 pub(super) fn log_likelihood_ratio(
-    tokens: &[ScoredToken],
-    sampling: &Sampling,
-) -> (f64, Discrepancy) {
+    tokens: &[TokenWithCandidates],
+    sampling: &SamplingParams,
+) -> (f64, GenerationDiscrepancy) {
     let draws = seeded_draws(sampling, tokens.len());
     let mut normals = NORMALS.iter().copied().cycle();
-    let mut hypotheses = hypotheses(sampling);
+    let mut hypotheses = initial_hypotheses(sampling);
     for scored in tokens {
         if scored.is_constrained {
-            hypotheses.iter_mut().for_each(Hypothesis::skip);
+            hypotheses.iter_mut().for_each(GenerationHypothesis::advance_past_constrained_token);
             continue;
         }
         let outlier = outlier_probability(scored.token, &scored.candidates);
         let near = without_tail(&scored.candidates, sampling);
         for group in hypotheses.chunk_by_mut(|a, b| a.noise == b.noise) {
-            let runs = simulate(near, group[0].noise, sampling, &mut normals);
+            let runs = simulate_noisy_candidate_sets(near, group[0].noise, sampling, &mut normals);
             for hypothesis in group {
-                let locate = |run: &Vec<_>| locate_token(scored.token, run, hypothesis.temperature);
-                hypothesis.observe(&runs.iter().map(locate).collect::<Vec<_>>(), outlier, &draws);
+                let locate =
+                    |run: &Vec<_>| token_cdf_interval(scored.token, run, hypothesis.temperature);
+                hypothesis.update_likelihood_for_token(
+                    &runs.iter().map(locate).collect::<Vec<_>>(),
+                    outlier,
+                    &draws,
+                );
             }
         }
     }
 
     let (honest, others): (Vec<_>, Vec<_>) =
         hypotheses.iter().partition(|it| it.discrepancy.is_none());
-    let best = |all: &[&Hypothesis]| {
+    let best = |all: &[&GenerationHypothesis]| {
         let best = all.iter().max_by(|a, b| a.log_likelihood.total_cmp(&b.log_likelihood));
         best.map_or((0.0, None), |it| (it.log_likelihood, it.discrepancy))
     };
@@ -318,5 +355,5 @@ pub(super) fn log_likelihood_ratio(
     let (top, discrepancy) = best(&others);
     let mean =
         others.iter().map(|it| (it.log_likelihood - top).exp()).sum::<f64>() / others.len() as f64;
-    (top + mean.ln() - best(&honest).0, discrepancy.unwrap_or(Discrepancy::Weights))
+    (top + mean.ln() - best(&honest).0, discrepancy.unwrap_or(GenerationDiscrepancy::Weights))
 }

@@ -6,10 +6,12 @@
 
 use std::collections::BTreeSet;
 
-use bizra_domain::inference::{MIN_P_DEFAULT, Sampling};
+use bizra_domain::inference::{MIN_P_DEFAULT, SamplingParams};
 
-use super::likelihood::{GAP_MAX, HonestSamplerReplay, is_possible};
-use super::{AnswerEnd, Prediction, RawAnswer, TeacherForcing, TokenPiece, to_candidate};
+use super::likelihood::{GAP_MAX, HonestSamplerReplay, could_sample_token};
+use super::{
+    AnswerEndKind, AnswerTextWithMarkup, TeacherForcing, TokenPiece, TopTokenLogits, to_candidate,
+};
 use crate::sampler::Candidate;
 
 /// Text that is tokenized before a continuation and then dropped, so that a SentencePiece tokenizer does not add a space
@@ -45,7 +47,7 @@ pub(super) struct RecoveredToken {
 
 /// A guess at the answer's tokens.
 #[derive(Clone, Default)]
-struct Tokenization {
+struct CandidateTokenization {
     /// Tokens whose predictions are known.
     read: Vec<RecoveredToken>,
     /// Length of `read`, in bytes.
@@ -53,7 +55,7 @@ struct Tokenization {
     /// Further tokens, the next one last.
     ahead: Vec<TokenPiece>,
     /// Predictions for the first tokens of `ahead`, the next one last.
-    predicted: Vec<Prediction>,
+    predicted: Vec<TopTokenLogits>,
 }
 
 /// Search for another tokenization around one impossible token.
@@ -61,7 +63,7 @@ struct RetokenizationSearch {
     /// Number of tokens that the search does not change.
     kept: usize,
     /// The tokenization after those tokens when the search began.
-    original: Tokenization,
+    original: CandidateTokenization,
     /// Byte offset that ends the search when possible tokens reach it.
     goal: usize,
     /// Byte offsets and ids of the tokens tried.
@@ -69,7 +71,7 @@ struct RetokenizationSearch {
 }
 
 /// Returns the canonical tokens of `text`, as far as they spell it. Empty if `text` starts inside a character.
-async fn tokenize<M: TeacherForcing>(
+async fn canonical_tokens<M: TeacherForcing>(
     model: &mut M,
     text: &[u8],
 ) -> Result<Vec<TokenPiece>, M::Error> {
@@ -82,7 +84,11 @@ async fn tokenize<M: TeacherForcing>(
         .collect())
 }
 
-fn to_recovered(piece: TokenPiece, prediction: Prediction, sampling: &Sampling) -> RecoveredToken {
+fn to_recovered_token(
+    piece: TokenPiece,
+    prediction: TopTokenLogits,
+    sampling: &SamplingParams,
+) -> RecoveredToken {
     let min_p = if sampling.temperature == Some(0.0) {
         1.0
     } else {
@@ -94,13 +100,13 @@ fn to_recovered(piece: TokenPiece, prediction: Prediction, sampling: &Sampling) 
     RecoveredToken { piece, candidates, plausible }
 }
 
-impl Tokenization {
+impl CandidateTokenization {
     /// Returns the prediction after `read`.
-    async fn predict<M: TeacherForcing>(
+    async fn predict_next_token<M: TeacherForcing>(
         &mut self,
         model: &mut M,
         batch_tokens: usize,
-    ) -> Result<Prediction, M::Error> {
+    ) -> Result<TopTokenLogits, M::Error> {
         if self.predicted.is_empty() {
             let ahead = self.ahead.iter().rev().take(batch_tokens);
             let ids: Vec<u32> =
@@ -148,7 +154,7 @@ impl Tokenization {
         text: &[u8],
     ) -> Result<(), M::Error> {
         self.predicted.clear();
-        self.ahead = tokenize(model, &text[self.offset..]).await?;
+        self.ahead = canonical_tokens(model, &text[self.offset..]).await?;
         self.ahead.reverse();
         Ok(())
     }
@@ -158,7 +164,7 @@ impl Tokenization {
         &mut self,
         search: &mut RetokenizationSearch,
         text: &[u8],
-        sampling: &Sampling,
+        sampling: &SamplingParams,
     ) -> bool {
         while self.read.len() > search.kept && search.tried.len() < GUESSES_MAX {
             let Some(mut last) = self.read.pop() else { break };
@@ -167,7 +173,7 @@ impl Tokenization {
             let other = last.plausible.iter().find(|it| {
                 text[self.offset..].starts_with(&it.bytes)
                     && !search.tried.contains(&(self.offset, it.id))
-                    && is_possible(it.id, &last.candidates, sampling)
+                    && could_sample_token(it.id, &last.candidates, sampling)
             });
             if let Some(other) = other {
                 last.piece = other.clone();
@@ -180,40 +186,41 @@ impl Tokenization {
 }
 
 /// Returns the tokens of `raw` with their predictions, and whether they reach its end.
-pub(super) async fn recover_tokens<M: TeacherForcing>(
+pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
     model: &mut M,
-    raw: &RawAnswer,
-    sampling: &Sampling,
+    raw: &AnswerTextWithMarkup,
+    sampling: &SamplingParams,
 ) -> Result<(Vec<RecoveredToken>, bool), M::Error> {
     let text = raw.pieces.concat().into_bytes();
-    let mut tokenization = Tokenization::default();
+    let mut tokenization = CandidateTokenization::default();
     for piece in &raw.pieces {
-        tokenization.ahead.extend(tokenize(model, piece.as_bytes()).await?);
+        tokenization.ahead.extend(canonical_tokens(model, piece.as_bytes()).await?);
     }
     tokenization.ahead.reverse();
     let end = match raw.end {
-        AnswerEnd::At(end) => end,
+        AnswerEndKind::At(end) => end,
         _ => text.len(),
     };
     let mut replay = HonestSamplerReplay::new(sampling, text.len() + 1);
-    let may_be_cut = matches!(raw.end, AnswerEnd::Cut | AnswerEnd::Undecodable);
+    let may_be_cut = matches!(raw.end, AnswerEndKind::Cut | AnswerEndKind::Undecodable);
     let (mut search, mut settled, mut failed_searches) = (None::<RetokenizationSearch>, 0, 0);
     while tokenization.offset < end {
         let batch_tokens = if search.is_some() { SEARCH_BATCH_TOKENS } else { BATCH_TOKENS };
-        let prediction = tokenization.predict(model, batch_tokens).await?;
+        let prediction = tokenization.predict_next_token(model, batch_tokens).await?;
         // Inside a character no token is canonical, so one that is never possible starts a search.
         let unknown = TokenPiece { id: u32::MAX, bytes: Vec::new() };
-        let token = to_recovered(tokenization.ahead.pop().unwrap_or(unknown), prediction, sampling);
+        let token =
+            to_recovered_token(tokenization.ahead.pop().unwrap_or(unknown), prediction, sampling);
         let rest = &text[tokenization.offset..];
         let is_cut_token = |it: &TokenPiece| {
             it.bytes.len() > rest.len()
                 && it.bytes.starts_with(rest)
-                && is_possible(it.id, &token.candidates, sampling)
+                && could_sample_token(it.id, &token.candidates, sampling)
         };
         if may_be_cut && token.plausible.iter().any(is_cut_token) {
             break;
         }
-        let fits = is_possible(token.piece.id, &token.candidates, sampling);
+        let fits = could_sample_token(token.piece.id, &token.candidates, sampling);
         let (start, is_known) = (tokenization.offset, token.piece.id != u32::MAX);
         tokenization.push(token);
         if fits || is_known && (raw.is_tokenized || failed_searches >= FAILED_SEARCHES_MAX) {
@@ -229,7 +236,7 @@ pub(super) async fn recover_tokens<M: TeacherForcing>(
         }
         let current = search.get_or_insert_with(|| {
             let kept = tokenization.read.len().saturating_sub(1 + BACKTRACK_TOKENS).max(settled);
-            let original = Tokenization {
+            let original = CandidateTokenization {
                 read: tokenization.read[kept..].to_vec(),
                 ahead: tokenization.ahead.clone(),
                 offset: tokenization.offset,
@@ -264,14 +271,14 @@ pub(super) async fn recover_tokens<M: TeacherForcing>(
             return Ok((tokenization.read, false));
         }
     }
-    if raw.end == AnswerEnd::EndToken {
-        let prediction = tokenization.predict(model, 0).await?;
+    if raw.end == AnswerEndKind::EndToken {
+        let prediction = tokenization.predict_next_token(model, 0).await?;
         // Engines do not say which control token ended an answer, so take the likeliest.
         let end = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
         let end = end.unwrap_or(TokenPiece { id: u32::MAX, bytes: Vec::new() });
-        tokenization.push(to_recovered(end, prediction, sampling));
+        tokenization.push(to_recovered_token(end, prediction, sampling));
     }
-    Ok((tokenization.read, raw.end != AnswerEnd::Undecodable))
+    Ok((tokenization.read, raw.end != AnswerEndKind::Undecodable))
 }
 
 #[cfg(test)]
@@ -307,7 +314,11 @@ mod tests {
             Ok(tokens)
         }
 
-        async fn predict(&mut self, answer: &[u32], from: usize) -> Result<Vec<Prediction>, ()> {
+        async fn predict(
+            &mut self,
+            answer: &[u32],
+            from: usize,
+        ) -> Result<Vec<TopTokenLogits>, ()> {
             let next = self
                 .0
                 .strip_prefix(&answer[..from])
@@ -316,18 +327,21 @@ mod tests {
         }
     }
 
-    fn recover(script: &[u32], raw: RawAnswer) -> (Vec<u32>, bool) {
+    fn recover(script: &[u32], raw: AnswerTextWithMarkup) -> (Vec<u32>, bool) {
         let mut model = ScriptedModel(script.to_vec());
         let (tokens, is_complete) =
-            recover_tokens(&mut model, &raw, &Sampling::default()).now_or_never().unwrap().unwrap();
+            recover_generated_tokens(&mut model, &raw, &SamplingParams::default())
+                .now_or_never()
+                .unwrap()
+                .unwrap();
         (tokens.iter().map(|it| it.piece.id).collect(), is_complete)
     }
 
-    fn ended(text: &str) -> RawAnswer {
-        RawAnswer {
+    fn ended(text: &str) -> AnswerTextWithMarkup {
+        AnswerTextWithMarkup {
             pieces: vec![text.to_owned()],
-            end: AnswerEnd::EndToken,
-            ..RawAnswer::default()
+            end: AnswerEndKind::EndToken,
+            ..AnswerTextWithMarkup::default()
         }
     }
 
@@ -349,7 +363,7 @@ mod tests {
                 ScriptedModel(Vec::new()).tokenize(text).await
             }
 
-            async fn predict(&mut self, _: &[u32], from: usize) -> Result<Vec<Prediction>, ()> {
+            async fn predict(&mut self, _: &[u32], from: usize) -> Result<Vec<TopTokenLogits>, ()> {
                 // "unusual" takes the random numbers up to 0.73, and "un" the rest.
                 Ok(vec![if from == 0 {
                     vec![(piece(4), 1.0), (piece(2), 0.0)]
@@ -359,11 +373,12 @@ mod tests {
             }
         }
         for (draws, expected) in [(0.0..0.5, vec![4]), (0.9..1.0, vec![2, 3])] {
-            let seed =
-                (0..).find(|it| draws.contains(&crate::sampler::UniformDraws::new(*it).draw()));
-            let sampling = Sampling { seed, temperature: Some(1.0), ..Sampling::default() };
-            let raw = RawAnswer { end: AnswerEnd::Limit, ..ended("unusual") };
-            let (tokens, _) = recover_tokens(&mut UndecidedModel, &raw, &sampling)
+            let seed = (0..)
+                .find(|it| draws.contains(&crate::sampler::LlamaCppUniformRng::new(*it).draw()));
+            let sampling =
+                SamplingParams { seed, temperature: Some(1.0), ..SamplingParams::default() };
+            let raw = AnswerTextWithMarkup { end: AnswerEndKind::Limit, ..ended("unusual") };
+            let (tokens, _) = recover_generated_tokens(&mut UndecidedModel, &raw, &sampling)
                 .now_or_never()
                 .unwrap()
                 .unwrap();
@@ -378,14 +393,14 @@ mod tests {
 
     #[test]
     fn only_the_start_of_a_possible_token_may_precede_a_stop_sequence() {
-        let cut = |text| RawAnswer { end: AnswerEnd::Cut, ..ended(text) };
+        let cut = |text| AnswerTextWithMarkup { end: AnswerEndKind::Cut, ..ended(text) };
         assert_eq!(recover(&[5, 4], cut(" dayun")), (vec![5], true));
         assert_eq!(recover(&[5, 4], cut(" dayusual")), (vec![5, 3], true));
     }
 
     #[test]
     fn an_impossible_token_in_rebuilt_markup_ends_the_check_without_counting() {
-        let raw = RawAnswer { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
+        let raw = AnswerTextWithMarkup { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
         assert_eq!(recover(&[4, 8], raw), (vec![4], false));
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value as Json;
 use tokenizers::{OffsetReferential, OffsetType, PreTokenizedString, PreTokenizer, Tokenizer};
 
 use crate::byte_encoding::parse_byte_token;
-use crate::convert::{ConvertError, MetadataEntries, SIDE_FILE_BYTES_MAX, read_json};
+use crate::convert::{ConvertError, GgufMetadataEntries, SIDE_FILE_BYTES_MAX, read_json};
 use crate::embedding::{TOKENIZER_KEY, read_file, tokenizer_file};
 use crate::encoding::{SPACE, token_type};
 use crate::gguf::Value;
@@ -28,7 +28,7 @@ const UNUSED: i64 = 5;
 const TOKENS_MAX: usize = 1 << 21;
 
 /// Returns the text and GGUF token type of each of the `size` token ids.
-fn token_table(
+fn token_texts_and_types(
     tokenizer: &Tokenizer,
     size: usize,
 ) -> Result<(Vec<String>, Vec<i64>), ConvertError> {
@@ -52,7 +52,9 @@ fn token_table(
     Ok((0..).take(size).map(token).unzip())
 }
 
-fn tokenizer_entries(entries: impl IntoIterator<Item = (&'static str, Value)>) -> MetadataEntries {
+fn with_tokenizer_key_prefix(
+    entries: impl IntoIterator<Item = (&'static str, Value)>,
+) -> GgufMetadataEntries {
     entries.into_iter().map(|(key, value)| (format!("tokenizer.ggml.{key}"), value)).collect()
 }
 
@@ -61,10 +63,10 @@ fn tokenizer_entries(entries: impl IntoIterator<Item = (&'static str, Value)>) -
 pub(super) fn word_piece_metadata(
     model_dir: &Path,
     vocabulary_size: usize,
-) -> Result<MetadataEntries, ConvertError> {
+) -> Result<GgufMetadataEntries, ConvertError> {
     let file = read_file(model_dir, "tokenizer.json", SIDE_FILE_BYTES_MAX)?;
     let tokenizer = tokenizer_file::parse_tokenizer_json(&file)?;
-    let (texts, types) = token_table(&tokenizer, vocabulary_size)?;
+    let (texts, types) = token_texts_and_types(&tokenizer, vocabulary_size)?;
     let spell = |(text, kind): (String, &i64)| match text.strip_prefix("##") {
         Some(rest) => rest.to_owned(),
         None if *kind == token_type::NORMAL => format!("{SPACE}{text}"),
@@ -88,13 +90,16 @@ pub(super) fn word_piece_metadata(
         ("tokens", Value::Texts(texts)),
         ("token_type", Value::Integers(types)),
     ];
-    let mut entries = tokenizer_entries(own.into_iter().chain(special));
+    let mut entries = with_tokenizer_key_prefix(own.into_iter().chain(special));
     entries.insert(TOKENIZER_KEY.to_owned(), Value::Text(String::from_utf8(file)?));
     Ok(entries)
 }
 
 /// Builds the tokenizer metadata and chat templates of a decoder: byte-level BPE, or SentencePiece stored as BPE.
-pub(super) fn bpe_metadata(dir: &Path, vocab_size: usize) -> Result<MetadataEntries, ConvertError> {
+pub(super) fn bpe_metadata(
+    dir: &Path,
+    vocab_size: usize,
+) -> Result<GgufMetadataEntries, ConvertError> {
     let mut tokenizer = tokenizer_file::parse_tokenizer_json(&read_file(
         dir,
         "tokenizer.json",
@@ -113,10 +118,10 @@ pub(super) fn bpe_metadata(dir: &Path, vocab_size: usize) -> Result<MetadataEntr
         .as_array()
         .and_then(|all| all.iter().map(merge).collect::<Option<Vec<_>>>());
     let merges = merges.ok_or("tokenizer.json: only BPE vocabularies are supported")?;
-    let (texts, mut types) = token_table(&tokenizer, vocab_size)?;
+    let (texts, mut types) = token_texts_and_types(&tokenizer, vocab_size)?;
     let expected = tokenizer.encode_fast(PROBE, true)?.get_ids().to_vec();
 
-    let mut entries = special_tokens(dir, &tokenizer, &settings)?;
+    let mut entries = special_token_metadata(dir, &tokenizer, &settings)?;
     let adds_bos = entries.get("tokenizer.ggml.bos_token_id")
         == expected.first().map(|id| Value::from(*id as usize)).as_ref();
     let variants: Vec<(&str, Value)> = if model["byte_fallback"] == true {
@@ -134,17 +139,17 @@ pub(super) fn bpe_metadata(dir: &Path, vocab_size: usize) -> Result<MetadataEntr
             .zip(&texts)
             .filter(|(_, text)| parse_byte_token(text).is_some())
             .for_each(|(kind, _)| *kind = token_type::BYTE);
-        entries.extend(tokenizer_entries([
+        entries.extend(with_tokenizer_key_prefix([
             ("model", "llama".into()),
             ("scores", Value::Floats(scores.collect())),
         ]));
         [true, false].map(|flag| ("add_space_prefix", Value::Bool(flag))).into()
     } else {
-        entries.extend(tokenizer_entries([
+        entries.extend(with_tokenizer_key_prefix([
             ("model", "gpt2".into()),
             ("merges", Value::Texts(merges)),
         ]));
-        let words = sample_pretoken_lengths(&tokenizer)?;
+        let words = probe_text_pretoken_lengths(&tokenizer)?;
         let splits_alike = |name: &&str| {
             Pretokenizer::from_name(name).is_some_and(|rule| {
                 rule.split(PROBE).iter().map(|it| it.len()).eq(words.iter().copied())
@@ -156,14 +161,14 @@ pub(super) fn bpe_metadata(dir: &Path, vocab_size: usize) -> Result<MetadataEntr
             .map(|name| ("pre", name.into()))
             .collect()
     };
-    entries.extend(tokenizer_entries([
+    entries.extend(with_tokenizer_key_prefix([
         ("tokens", Value::Texts(texts)),
         ("token_type", Value::Integers(types)),
         ("add_bos_token", Value::Bool(adds_bos)),
     ]));
-    entries.extend(chat_templates(dir, &settings)?);
+    entries.extend(chat_template_metadata(dir, &settings)?);
     for variant in variants {
-        entries.extend(tokenizer_entries([variant]));
+        entries.extend(with_tokenizer_key_prefix([variant]));
         if Vocabulary::from_metadata(GgufMetadata(&entries))?
             .encode(&[PromptSegment { text: PROBE, is_trusted: false }])
             == expected
@@ -175,7 +180,7 @@ pub(super) fn bpe_metadata(dir: &Path, vocab_size: usize) -> Result<MetadataEntr
 }
 
 /// Returns the byte length of each pre-token into which the tokenizer splits [`PROBE`].
-fn sample_pretoken_lengths(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertError> {
+fn probe_text_pretoken_lengths(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertError> {
     let mut words = PreTokenizedString::from(PROBE);
     if let Some(rule) = tokenizer.get_pre_tokenizer() {
         rule.pre_tokenize(&mut words)?;
@@ -184,11 +189,11 @@ fn sample_pretoken_lengths(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertE
     Ok(words.into_iter().map(|(_, (start, end), _)| end - start).collect())
 }
 
-fn special_tokens(
+fn special_token_metadata(
     folder: &Path,
     tokenizer: &Tokenizer,
     settings: &Json,
-) -> Result<MetadataEntries, ConvertError> {
+) -> Result<GgufMetadataEntries, ConvertError> {
     let config = read_json(folder, "config.json")?;
     let id = |name: &str| {
         let token = &settings[format!("{name}_token")];
@@ -213,12 +218,15 @@ fn special_tokens(
         ("eot_token_id", ends.next()),
         ("eom_token_id", ends.next()),
     ];
-    Ok(tokenizer_entries(
+    Ok(with_tokenizer_key_prefix(
         ids.into_iter().filter_map(|(key, id)| Some((key, Value::Integer(id?.into())))),
     ))
 }
 
-fn chat_templates(model_dir: &Path, settings: &Json) -> Result<MetadataEntries, ConvertError> {
+fn chat_template_metadata(
+    model_dir: &Path,
+    settings: &Json,
+) -> Result<GgufMetadataEntries, ConvertError> {
     const KEY: &str = "tokenizer.chat_template";
     if model_dir.join("chat_template.jinja").exists() {
         let template =

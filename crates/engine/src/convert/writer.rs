@@ -20,14 +20,14 @@ const STRING: u32 = 8;
 const ARRAY: u32 = 9;
 
 /// Name, shape and type of a tensor, as listed in the GGUF header before its data is written.
-pub(super) struct PlannedTensor {
+pub(super) struct TensorHeaderEntry {
     pub(super) name: String,
     /// Shape, outermost dimension first.
     pub(super) dimensions: Vec<usize>,
     pub(super) format: GgmlDType,
 }
 
-impl PlannedTensor {
+impl TensorHeaderEntry {
     pub(super) fn size_bytes(&self) -> usize {
         self.dimensions.iter().product::<usize>() / self.format.block_size()
             * self.format.type_size()
@@ -35,10 +35,10 @@ impl PlannedTensor {
 }
 
 /// Writes the GGUF header. The tensor data must follow in the order of `tensors`, each tensor padded with [`pad_to_alignment`].
-pub(super) fn write_header(
+pub(super) fn write_gguf_header(
     to: &mut impl Write,
     metadata: &BTreeMap<String, Value>,
-    tensors: &[PlannedTensor],
+    tensors: &[TensorHeaderEntry],
 ) -> io::Result<()> {
     let mut header = GgufHeaderBuffer(b"GGUF".to_vec());
     header.put_u32(3).put_length(tensors.len()).put_length(metadata.len());

@@ -25,7 +25,7 @@ const NAMES: [(&str, &str); 14] = [
 ];
 
 /// Maps a `transformers` tensor name to its GGUF name; `None` for a tensor that inference does not use.
-pub(crate) fn gguf_name(name: &str) -> Option<String> {
+pub(crate) fn hf_to_gguf_tensor_name(name: &str) -> Option<String> {
     let (module, kind) = name.strip_prefix("bert.").unwrap_or(name).rsplit_once('.')?;
     let (prefix, module) = match module.strip_prefix("encoder.layer.") {
         Some(rest) => {

@@ -124,27 +124,27 @@ fn write_weights(folder: &TempDir, weights: &HashMap<String, Tensor>) {
 }
 
 fn refused(folder: &TempDir) -> String {
-    ModelEmbedder::load(folder.path()).unwrap_err().to_string()
+    InProcessBertEmbedder::load(folder.path()).unwrap_err().to_string()
 }
 
 #[test]
 fn a_folder_gives_an_embedder_that_is_named_by_what_is_in_it() {
     let folder = folder();
-    let embedder = ModelEmbedder::load(folder.path()).unwrap();
+    let embedder = InProcessBertEmbedder::load(folder.path()).unwrap();
     let id = embedder.id().clone();
     assert_eq!((id.version, id.dimension), (1, WIDTH));
     assert_eq!(id.name.split('@').nth(1).unwrap().len(), 12);
-    assert_eq!(ModelEmbedder::load(folder.path()).unwrap().id(), &id, "the same again");
+    assert_eq!(InProcessBertEmbedder::load(folder.path()).unwrap().id(), &id, "the same again");
     let mut others = weights();
     others.insert("embeddings.LayerNorm.bias".into(), tensor(&[WIDTH], 77));
     write_weights(&folder, &others);
-    assert_ne!(ModelEmbedder::load(folder.path()).unwrap().id().name, id.name);
+    assert_ne!(InProcessBertEmbedder::load(folder.path()).unwrap().id().name, id.name);
     assert!(!format!("{embedder:?}").contains("actor"), "a model is not printed");
 }
 
 #[test]
 fn a_vector_has_the_length_1_and_follows_the_text() {
-    let embedder = ModelEmbedder::load(folder().path()).unwrap();
+    let embedder = InProcessBertEmbedder::load(folder().path()).unwrap();
     let embed = |text: &str| embedder.embed(text).unwrap();
     for text in ["actor", "nodes.", "\u{6f22}\u{1f600}", "a\u{0}b", "[CLS] actor [SEP]"] {
         let vector = embed(text);
@@ -177,7 +177,8 @@ fn tokenizer_json_of_format_2() -> Value {
 #[test]
 fn a_tokenizer_of_either_format_is_read_and_another_named() {
     let folder = folder();
-    let vector = || ModelEmbedder::load(folder.path()).unwrap().embed("actor nodes").unwrap();
+    let vector =
+        || InProcessBertEmbedder::load(folder.path()).unwrap().embed("actor nodes").unwrap();
     let old = vector();
     let mut file = tokenizer_json_of_format_2();
     write(&folder, "tokenizer.json", &file);
@@ -190,7 +191,7 @@ fn a_tokenizer_of_either_format_is_read_and_another_named() {
 
 #[test]
 fn input_is_truncated_to_the_maximum_sequence_length() {
-    let embedder = ModelEmbedder::load(folder().path()).unwrap();
+    let embedder = InProcessBertEmbedder::load(folder().path()).unwrap();
     let text = |count: usize, last: &str| format!("{}{last}", "actor ".repeat(count));
     let seen = SEQUENCE_TOKENS_MAX - 2;
     let cut = embedder.embed(&text(seen, "node node")).unwrap();
@@ -214,7 +215,7 @@ fn a_file_that_is_missing_or_damaged_is_named() {
         assert!(error.contains(&format!("{name}: No such file")), "{error}");
         assert!(error.contains(&folder.path().display().to_string()), "{error}");
     }
-    let nowhere = ModelEmbedder::load(Path::new("/nowhere")).unwrap_err();
+    let nowhere = InProcessBertEmbedder::load(Path::new("/nowhere")).unwrap_err();
     assert!(nowhere.to_string().starts_with("/nowhere: config.json: "), "{nowhere}");
 }
 
@@ -252,7 +253,7 @@ fn another_kind_of_model_is_refused_with_what_is_wrong() {
             "pooling_mode_cls_token": cls,
         });
         write(&folder, "1_Pooling/config.json", &pooling);
-        assert_eq!(ModelEmbedder::load(folder.path()).is_ok(), is_known, "{pooling}");
+        assert_eq!(InProcessBertEmbedder::load(folder.path()).is_ok(), is_known, "{pooling}");
     }
 }
 

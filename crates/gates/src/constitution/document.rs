@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::gate::meaning::ModerationSettings;
-use crate::ihsan::Dimension;
+use crate::ihsan::IhsanDimension;
 use crate::profile::{Gate, GateProfile};
 use crate::score::Score;
 
@@ -38,13 +38,13 @@ pub struct ConstitutionDocument {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meaning: Option<ModerationSettings>,
     /// Risk limits for autonomous actions.
-    pub autonomy: AutonomySettings,
+    pub autonomy: AutonomyRiskSettings,
     /// Sender reputation settings.
     pub trust: TrustSettings,
     /// Rules that compare a score with a threshold and penalize violations; 1 to 64 of them.
     pub rules: Vec<ConstitutionRule>,
     /// Enforcement mode of each gate, per kind of content (prompt, completion, peer message and so on).
-    pub profiles: Profiles,
+    pub profiles: SettingsByGateProfile,
 }
 
 /// Thresholds for the Ihsan score, a weighted quality score from 0 to 1.
@@ -93,7 +93,7 @@ pub enum AnswerBlockPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = Autonomy)]
-pub struct AutonomySettings {
+pub struct AutonomyRiskSettings {
     /// Maximum risk per autonomy level, from 0 (manual) to 4 (unsupervised). Must be non-increasing.
     pub risk_max: [Score; 5],
     /// Risk above which an action must be reversible or have a signed human approval.
@@ -123,7 +123,7 @@ pub struct ConstitutionRule {
     /// Kind of content that the rule applies to.
     pub target: RuleTarget,
     /// Metric of the content that is compared with the threshold.
-    pub metric: Metric,
+    pub metric: ConstitutionRuleMetric,
     /// Operator with which the metric is compared to the threshold.
     pub comparator: Comparator,
     /// Value that the metric is compared with, 0 to 1.
@@ -154,7 +154,8 @@ pub enum RuleTarget {
 /// Score that a constitution rule compares with its threshold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
-pub enum Metric {
+#[schema(as = Metric)]
+pub enum ConstitutionRuleMetric {
     /// The Ihsan (quality) score, 0 to 1.
     Ihsan,
     /// The signal-to-noise score.
@@ -254,7 +255,8 @@ pub enum Penalty {
 /// Gate settings for each profile. A profile is the set of gates (checks) for one kind of content.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
-pub struct Profiles {
+#[schema(as = Profiles)]
+pub struct SettingsByGateProfile {
     /// Gate settings for ad hoc checks through the API that name no other profile.
     pub check: GateProfileSettings,
     /// Gate settings for messages from peers.
@@ -275,13 +277,13 @@ pub struct GateProfileSettings {
     /// Enforcement mode per gate. Must list exactly the gates of the profile.
     pub gates: BTreeMap<Gate, Enforcement>,
     /// Dimensions of the Ihsan (quality) score that must be verified; otherwise the score is treated as unavailable.
-    pub must_verify: Vec<Dimension>,
+    pub must_verify: Vec<IhsanDimension>,
     /// Minimum fraction, by weight, of the Ihsan (quality) dimensions that must be verified; below it the score is
     /// treated as unavailable.
     pub coverage_min: Score,
 }
 
-impl Profiles {
+impl SettingsByGateProfile {
     /// Returns the gate settings for the kind of content that `profile` names.
     pub fn settings(&self, profile: GateProfile) -> &GateProfileSettings {
         match profile {
@@ -295,47 +297,56 @@ impl Profiles {
 }
 
 /// Path of an invalid TOML key and the reason why it is invalid.
-type InvalidKey = (String, String);
+type InvalidTomlKey = (String, String);
 
 impl ConstitutionDocument {
     /// Validates the constraints that the types cannot express.
-    pub(super) fn validate(&self) -> Result<(), InvalidKey> {
+    pub(super) fn validate(&self) -> Result<(), InvalidTomlKey> {
         if !is_version(&self.version) {
-            return Err(invalid_key_error(
+            return Err(invalid_toml_key_error(
                 "version",
                 "must be three dot-separated numbers, such as 1.0.0",
             ));
         }
         if self.ihsan.target < self.ihsan.threshold {
-            return Err(invalid_key_error("ihsan.target", "must not be below ihsan.threshold"));
+            return Err(invalid_toml_key_error(
+                "ihsan.target",
+                "must not be below ihsan.threshold",
+            ));
         }
         self.meaning.iter().try_for_each(ModerationSettings::validate)?;
         if self.rules.is_empty() || self.rules.len() > RULES_MAX {
-            return Err(invalid_key_error("rules", &format!("must have 1 to {RULES_MAX} entries")));
+            return Err(invalid_toml_key_error(
+                "rules",
+                &format!("must have 1 to {RULES_MAX} entries"),
+            ));
         }
         for (index, rule) in self.rules.iter().enumerate() {
             let path = |key: &str| format!("rules[{index}].{key}");
             if self.rules[..index].iter().any(|other| other.id == rule.id) {
-                return Err(invalid_key_error(path("id"), &format!("duplicate id {}", rule.id)));
+                return Err(invalid_toml_key_error(
+                    path("id"),
+                    &format!("duplicate id {}", rule.id),
+                ));
             }
             self.validate_rule(rule).map_err(|(key, reason)| (path(&key), reason))?;
         }
         if self.autonomy.risk_max.is_sorted_by(|more, less| more >= less) {
             GateProfile::ALL.into_iter().try_for_each(|profile| self.validate_profile(profile))
         } else {
-            Err(invalid_key_error(
+            Err(invalid_toml_key_error(
                 "autonomy.risk_max",
                 "must not increase from one level to the next",
             ))
         }
     }
 
-    fn validate_profile(&self, profile: GateProfile) -> Result<(), InvalidKey> {
+    fn validate_profile(&self, profile: GateProfile) -> Result<(), InvalidTomlKey> {
         let path = |key: &str| format!("profiles.{}.{key}", profile.as_str());
         let terms = self.profiles.settings(profile);
         for gate in profile.gates() {
             if !terms.gates.contains_key(gate) {
-                return Err(invalid_key_error(
+                return Err(invalid_toml_key_error(
                     path("gates"),
                     &format!("missing gate {}", gate.as_str()),
                 ));
@@ -343,61 +354,69 @@ impl ConstitutionDocument {
         }
         if let Some(gate) = terms.gates.keys().find(|gate| !profile.gates().contains(gate)) {
             let reason = format!("{} is not a gate of this profile", gate.as_str());
-            return Err(invalid_key_error(path("gates"), &reason));
+            return Err(invalid_toml_key_error(path("gates"), &reason));
         }
         if terms.gates.get(&Gate::Schema) != Some(&Enforcement::Strict) {
             let reason = "must be strict: the other gates cannot evaluate malformed content";
-            return Err(invalid_key_error(path("gates.schema"), reason));
+            return Err(invalid_toml_key_error(path("gates.schema"), reason));
         }
         for (index, dimension) in terms.must_verify.iter().enumerate() {
             if terms.must_verify[..index].contains(dimension) {
                 let reason = format!("duplicate dimension {}", dimension.as_str());
-                return Err(invalid_key_error(path("must_verify"), &reason));
+                return Err(invalid_toml_key_error(path("must_verify"), &reason));
             }
         }
         Ok(())
     }
 
-    fn validate_rule(&self, rule: &ConstitutionRule) -> Result<(), InvalidKey> {
+    fn validate_rule(&self, rule: &ConstitutionRule) -> Result<(), InvalidTomlKey> {
         let is_id_char = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
         if !(1..=ID_CHARS_MAX).contains(&rule.id.len()) || !rule.id.chars().all(is_id_char) {
             let form = "upper-case letters, digits and underscores";
-            return Err(invalid_key_error("id", &format!("must have 1 to {ID_CHARS_MAX} {form}")));
+            return Err(invalid_toml_key_error(
+                "id",
+                &format!("must have 1 to {ID_CHARS_MAX} {form}"),
+            ));
         }
         let name_chars = rule.name.chars().count();
         if !(1..=NAME_CHARS_MAX).contains(&name_chars) || rule.name.chars().any(char::is_control) {
             let form = "characters, none of them a control character";
-            return Err(invalid_key_error(
+            return Err(invalid_toml_key_error(
                 "name",
                 &format!("must have 1 to {NAME_CHARS_MAX} {form}"),
             ));
         }
         let section = match rule.metric {
-            Metric::Ihsan => Some(("ihsan.threshold", self.ihsan.threshold)),
-            Metric::Snr => Some(("snr.threshold", self.snr.threshold)),
-            Metric::Harm => Some(("harm.ceiling", self.harm.ceiling)),
-            Metric::Signature | Metric::Provenance | Metric::Quorum => None,
+            ConstitutionRuleMetric::Ihsan => Some(("ihsan.threshold", self.ihsan.threshold)),
+            ConstitutionRuleMetric::Snr => Some(("snr.threshold", self.snr.threshold)),
+            ConstitutionRuleMetric::Harm => Some(("harm.ceiling", self.harm.ceiling)),
+            ConstitutionRuleMetric::Signature
+            | ConstitutionRuleMetric::Provenance
+            | ConstitutionRuleMetric::Quorum => None,
         };
         if let Some((key, threshold)) = section.filter(|(_, score)| *score != rule.threshold) {
             let (rule, section) = (rule.threshold.value(), threshold.value());
-            return Err(invalid_key_error(
+            return Err(invalid_toml_key_error(
                 "threshold",
                 &format!("is {rule}, but must equal {key}, which is {section}"),
             ));
         }
         match rule.penalty {
             Penalty::Trust { amount } if amount == Score::ZERO => {
-                Err(invalid_key_error("penalty.amount", "must be greater than 0"))
+                Err(invalid_toml_key_error("penalty.amount", "must be greater than 0"))
             }
             Penalty::Cooldown { seconds } if !(1..=COOLDOWN_S_MAX).contains(&seconds) => {
-                Err(invalid_key_error("penalty.seconds", &format!("must be 1 to {COOLDOWN_S_MAX}")))
+                Err(invalid_toml_key_error(
+                    "penalty.seconds",
+                    &format!("must be 1 to {COOLDOWN_S_MAX}"),
+                ))
             }
             _ => Ok(()),
         }
     }
 }
 
-fn invalid_key_error(key: impl Into<String>, reason: &str) -> InvalidKey {
+fn invalid_toml_key_error(key: impl Into<String>, reason: &str) -> InvalidTomlKey {
     (key.into(), reason.to_owned())
 }
 

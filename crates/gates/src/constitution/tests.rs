@@ -28,7 +28,7 @@ fn the_default_document_has_the_published_values() {
     assert_eq!(constitution.snr_threshold(), score(0.85));
     let ids: Vec<_> = constitution.rules().iter().map(|rule| rule.id.as_str()).collect();
     assert_eq!(ids, ["IHSAN_001", "SNR_001", "CRYPTO_001", "PROV_001", "BFT_001", "HARM_001"]);
-    assert_eq!(constitution.harm_ceiling(), score(0.3));
+    assert_eq!(constitution.harm_score_max(), score(0.3));
     assert_eq!(constitution.document().autonomy.risk_max, [1.0, 0.9, 0.7, 0.5, 0.3].map(score));
     assert_eq!(constitution.rules()[3].enforcement, Enforcement::Advisory);
 }

@@ -106,7 +106,7 @@ impl VerifiedHumanApproval {
     }
 
     /// Approver's public key.
-    pub fn key(&self) -> &PublicKey {
+    pub fn approver_key(&self) -> &PublicKey {
         &self.key
     }
 }

@@ -29,25 +29,29 @@ pub struct FateThresholdCheck {
 
 /// Result of the FATE policy check of an action: every comparison that was made, and the inputs that were missing.
 #[derive(Clone, Debug, PartialEq)]
-pub struct FateCertificate {
+pub struct FateReport {
     inequalities: Vec<FateThresholdCheck>,
     missing: Vec<&'static str>,
 }
 
-impl FateCertificate {
+impl FateReport {
     pub(super) fn new() -> Self {
         Self { inequalities: Vec::with_capacity(INEQUALITIES), missing: Vec::new() }
     }
 
     /// Passes `value` through, recording `input` as missing if it is `None`.
-    pub(super) fn require_input<T>(&mut self, input: &'static str, value: Option<T>) -> Option<T> {
+    pub(super) fn record_if_input_missing<T>(
+        &mut self,
+        input: &'static str,
+        value: Option<T>,
+    ) -> Option<T> {
         if value.is_none() {
             self.missing.push(input);
         }
         value
     }
 
-    pub(super) fn add_comparison(&mut self, inequality: FateThresholdCheck) {
+    pub(super) fn add_threshold_check(&mut self, inequality: FateThresholdCheck) {
         self.inequalities.push(inequality);
     }
 
@@ -58,7 +62,7 @@ impl FateCertificate {
         name: &'static str,
         condition: Option<bool>,
     ) {
-        self.add_comparison(FateThresholdCheck {
+        self.add_threshold_check(FateThresholdCheck {
             predicate,
             name,
             left: condition.map(bool_to_f64),
@@ -76,7 +80,7 @@ impl FateCertificate {
         comparator: Comparator,
         right: Option<Score>,
     ) {
-        self.add_comparison(FateThresholdCheck {
+        self.add_threshold_check(FateThresholdCheck {
             predicate: FatePredicate::Ethics,
             name,
             left: left.map(Score::value),
@@ -100,7 +104,7 @@ impl FateCertificate {
     }
 
     /// All comparisons of values with their limits, in evaluation order.
-    pub fn limit_comparisons(&self) -> &[FateThresholdCheck] {
+    pub fn threshold_checks(&self) -> &[FateThresholdCheck] {
         &self.inequalities
     }
 

@@ -64,22 +64,22 @@ fn known() -> Vec<PublicKey> {
 }
 
 fn holds(facts: &FateInputs<'_>) -> bool {
-    evaluate_action(facts, &AutonomyBounds::default()).passed()
+    evaluate_fate_predicates(facts, &FateThresholds::default()).passed()
 }
 
 #[test]
 fn good_facts_hold_at_the_very_bounds() {
     let known = known();
-    let certificate = evaluate_action(&good(&known), &AutonomyBounds::default());
+    let certificate = evaluate_fate_predicates(&good(&known), &FateThresholds::default());
     assert_eq!(certificate.failure_reason(), None);
     assert!(certificate.passed() && certificate.missing_inputs().is_empty());
-    assert_eq!(certificate.limit_comparisons().len(), INEQUALITIES);
+    assert_eq!(certificate.threshold_checks().len(), INEQUALITIES);
     assert!(FatePredicate::ALL.into_iter().all(|predicate| certificate.predicate_holds(predicate)));
 }
 
 #[test]
 fn nothing_never_passes_and_names_all_that_is_missing() {
-    let certificate = evaluate_action(&FateInputs::default(), &AutonomyBounds::default());
+    let certificate = evaluate_fate_predicates(&FateInputs::default(), &FateThresholds::default());
     assert!(!certificate.passed());
     assert_eq!(
         certificate.missing_inputs(),
@@ -103,12 +103,12 @@ fn nothing_never_passes_and_names_all_that_is_missing() {
             "is_reversible",
         ]
     );
-    assert_eq!(certificate.limit_comparisons().len(), INEQUALITIES);
-    assert!(certificate.limit_comparisons().iter().all(|inequality| !inequality.holds));
+    assert_eq!(certificate.threshold_checks().len(), INEQUALITIES);
+    assert!(certificate.threshold_checks().iter().all(|inequality| !inequality.holds));
     assert!(
         !FatePredicate::ALL.into_iter().any(|predicate| certificate.predicate_holds(predicate))
     );
-    assert!(!FateCertificate::new().passed(), "a list of nothing is no pass");
+    assert!(!FateReport::new().passed(), "a list of nothing is no pass");
 }
 
 #[test]
@@ -135,12 +135,12 @@ fn each_input_alone_is_missed_by_its_name() {
         ("is_reversible", FateInputs { is_reversible: None, ..good }),
     ];
     for (name, facts) in cases {
-        let certificate = evaluate_action(&facts, &AutonomyBounds::default());
+        let certificate = evaluate_fate_predicates(&facts, &FateThresholds::default());
         assert!(!certificate.passed(), "{name}");
         assert_eq!(certificate.missing_inputs(), [name]);
         assert_eq!(certificate.failure_reason(), Some(format!("missing FATE inputs: {name}")));
         let failed: Vec<_> =
-            certificate.limit_comparisons().iter().filter(|one| !one.holds).collect();
+            certificate.threshold_checks().iter().filter(|one| !one.holds).collect();
         assert!(!failed.is_empty(), "{name}");
         assert!(failed.iter().all(|one| one.left.is_none() || one.right.is_none()), "{failed:?}");
     }
@@ -159,7 +159,10 @@ fn empty_records_are_missing() {
         (FateInputs { scorers: Some(&nameless), ..good }, "scorers"),
         (FateInputs { scorers: Some(&unversioned), ..good }, "scorers"),
     ] {
-        assert_eq!(evaluate_action(&facts, &AutonomyBounds::default()).missing_inputs(), [name]);
+        assert_eq!(
+            evaluate_fate_predicates(&facts, &FateThresholds::default()).missing_inputs(),
+            [name]
+        );
     }
 }
 
@@ -201,10 +204,10 @@ fn each_breach_alone_fails_its_own_comparison() {
         (FateInputs { cost: cost(COST_MAX), ..good }, FatePredicate::Ethics, "cost"),
         (FateInputs { risk: Some(score(0.31)), ..good }, FatePredicate::Ethics, "risk"),
     ] {
-        let certificate = evaluate_action(&facts, &AutonomyBounds::default());
+        let certificate = evaluate_fate_predicates(&facts, &FateThresholds::default());
         assert!(!certificate.passed() && certificate.missing_inputs().is_empty());
         let failed: Vec<_> =
-            certificate.limit_comparisons().iter().filter(|one| !one.holds).collect();
+            certificate.threshold_checks().iter().filter(|one| !one.holds).collect();
         assert_eq!(failed.len(), 1, "{name}: {failed:?}");
         assert_eq!((failed[0].predicate, failed[0].name), (predicate, name));
         assert!(!certificate.predicate_holds(predicate));
@@ -321,7 +324,7 @@ fn the_certificate_can_be_checked_by_whoever_reads_it() {
         FateInputs { risk: Some(score(0.9)), approval: Some(&approval), ..good(&known) },
         FateInputs { cost: None, harm: Some(score(0.4)), ..good(&known) },
     ] {
-        let certificate = evaluate_action(&facts, &AutonomyBounds::default());
+        let certificate = evaluate_fate_predicates(&facts, &FateThresholds::default());
         let json = certificate.to_json();
         for one in json["inequalities"].as_array().unwrap() {
             let sides = one["left"].as_f64().zip(one["right"].as_f64());
@@ -395,13 +398,13 @@ proptest! {
     #[test]
     fn it_holds_exactly_when_every_comparison_does_and_nothing_is_missing(drawn in drawn()) {
         let known = known();
-        let certificate = evaluate_action(&bind(&drawn, &known), &AutonomyBounds::default());
+        let certificate = evaluate_fate_predicates(&bind(&drawn, &known), &FateThresholds::default());
         let is_full = drawn.scores.iter().all(Option::is_some)
             && drawn.costs.iter().all(Option::is_some)
             && drawn.level.is_some()
             && drawn.flags.iter().all(Option::is_some);
         prop_assert_eq!(certificate.missing_inputs().is_empty(), is_full);
-        let all = certificate.limit_comparisons().iter().all(|one| one.holds);
+        let all = certificate.threshold_checks().iter().all(|one| one.holds);
         prop_assert_eq!(certificate.passed(), all && is_full);
         prop_assert_eq!(certificate.failure_reason().is_none(), certificate.passed());
     }
@@ -438,17 +441,17 @@ proptest! {
     fn tighter_bounds_never_turn_a_refusal_into_a_pass(drawn in drawn(), by in any_score()) {
         let known = known();
         let facts = bind(&drawn, &known);
-        let bounds = AutonomyBounds::default();
-        if evaluate_action(&facts, &bounds).passed() {
+        let bounds = FateThresholds::default();
+        if evaluate_fate_predicates(&facts, &bounds).passed() {
             return Ok(());
         }
         for tighter in [
-            AutonomyBounds { harm_max: bounds.harm_max.min(by), ..bounds },
-            AutonomyBounds { ihsan_min: bounds.ihsan_min.max(by), ..bounds },
-            AutonomyBounds { risk_max: bounds.risk_max.map(|max| max.min(by)), ..bounds },
-            AutonomyBounds { approval_above: bounds.approval_above.min(by), ..bounds },
+            FateThresholds { harm_max: bounds.harm_max.min(by), ..bounds },
+            FateThresholds { ihsan_min: bounds.ihsan_min.max(by), ..bounds },
+            FateThresholds { risk_max: bounds.risk_max.map(|max| max.min(by)), ..bounds },
+            FateThresholds { approval_above: bounds.approval_above.min(by), ..bounds },
         ] {
-            prop_assert!(!evaluate_action(&facts, &tighter).passed());
+            prop_assert!(!evaluate_fate_predicates(&facts, &tighter).passed());
         }
     }
 }

@@ -108,7 +108,10 @@ impl ModerationSettings {
 ///
 /// # Errors
 /// If the text exceeds 64,000 bytes, since checking only a part would let the rest through.
-pub fn moderation_requests(question: &str, text: &str) -> Result<Vec<(usize, String)>, String> {
+pub fn build_chunked_moderation_requests(
+    question: &str,
+    text: &str,
+) -> Result<Vec<(usize, String)>, String> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(format!("text too long to moderate: the limit is {TEXT_BYTES_MAX} bytes"));
     }
@@ -138,7 +141,7 @@ mod tests {
         #[test]
         fn a_sentence_is_whole_in_one_window_wherever_it_stands(before in "[a\u{e9}\u{8a9e}]{0,2000}", after in "[a\u{e9}\u{8a9e}]{0,300}") {
             let sentence = "x".repeat(OVERLAP_BYTES);
-            let requests = moderation_requests("?", &format!("{before}{sentence}{after}")).unwrap();
+            let requests = build_chunked_moderation_requests("?", &format!("{before}{sentence}{after}")).unwrap();
             prop_assert!(requests.iter().any(|(_, request)| request.contains(&sentence)));
         }
     }

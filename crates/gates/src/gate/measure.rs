@@ -49,7 +49,9 @@ impl<'i> LazyContentScores<'i> {
         self.harm.get_or_init(|| {
             harm::scan_for_harm(&match self.content_type {
                 // Without escapes, the strings appear verbatim in the content.
-                ContentType::Json if !self.has_backslash() => Cow::Borrowed(self.content_str()),
+                ContentType::Json if !self.has_backslash() => {
+                    Cow::Borrowed(self.content_as_utf8_or_empty())
+                }
                 _ => self.extract_text(JsonKeyInclusion::Include),
             })
         })
@@ -72,7 +74,7 @@ impl<'i> LazyContentScores<'i> {
         }
         let ContentMetadata { contract, budgets, .. } = self.facts;
         // Only contract checks need the text.
-        let text = (!contract.is_empty()).then(|| self.content_str());
+        let text = (!contract.is_empty()).then(|| self.content_as_utf8_or_empty());
         let assessment = ihsan::assess_dimensions(&ihsan::IhsanInputs {
             text,
             tokens: self.facts.tokens,
@@ -96,7 +98,7 @@ impl<'i> LazyContentScores<'i> {
     }
 
     /// The content as text. The schema gate, strict in every profile, has already validated it as UTF-8.
-    fn content_str(&self) -> &'i str {
+    fn content_as_utf8_or_empty(&self) -> &'i str {
         self.content_as_utf8().unwrap_or_default()
     }
 
@@ -130,7 +132,7 @@ impl<'i> LazyContentScores<'i> {
     /// Text of the content: all of it, or the JSON strings, one per line.
     fn extract_text(&self, keys: JsonKeyInclusion) -> Cow<'i, str> {
         match self.content_type {
-            ContentType::Text => Cow::Borrowed(self.content_str()),
+            ContentType::Text => Cow::Borrowed(self.content_as_utf8_or_empty()),
             ContentType::Json => {
                 let mut text = String::new();
                 if let Some(value) = self.json.get_or_init(|| json::parse(self.content).ok()) {

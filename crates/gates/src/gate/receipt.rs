@@ -53,7 +53,7 @@ impl GateCheckReceipt {
     }
 
     /// Creates a failed receipt for content that no gate could check, because of a timeout, overload or internal error.
-    pub fn rejection(
+    pub fn rejected_without_checks(
         profile: GateProfile,
         constitution: Digest,
         content: Bytes,
@@ -75,7 +75,7 @@ impl GateCheckReceipt {
     }
 
     /// Records the duration of the last gate.
-    pub(super) fn record_duration(&mut self, duration: Duration) {
+    pub(super) fn record_last_gate_duration(&mut self, duration: Duration) {
         self.durations.push(duration);
     }
 
@@ -91,7 +91,7 @@ impl GateCheckReceipt {
 
     /// Machine-readable reason for the rejection: from the first failed strict gate, or the error that prevented the
     /// checks.
-    pub fn code(&self) -> Option<RejectCode> {
+    pub fn rejection_code(&self) -> Option<RejectCode> {
         self.code
     }
 

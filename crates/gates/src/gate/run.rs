@@ -9,16 +9,16 @@ use serde_json::json;
 
 use crate::constitution::Constitution;
 use crate::constitution::document::{AnswerBlockPolicy, Enforcement, HarmSettings};
-use crate::fate::{self, AutonomyBounds, ScorerId};
+use crate::fate::{self, FateThresholds, ScorerId};
 use crate::gate::measure::LazyContentScores;
 use crate::gate::{
     CONTENT_BYTES_MAX, ContentMetadata, ContentType, GateCheckReceipt, GateContext, GateEvidence,
     GateInput, GateVerdict,
 };
 use crate::harm::{HarmCategory, HarmKind, HarmReport};
-use crate::ihsan::{self, Dimension, IhsanAssessment, TooFewVerifiedDimensions};
+use crate::ihsan::{self, IhsanAssessment, IhsanDimension, TooFewVerifiedDimensions};
 use crate::profile::{Gate, GateProfile};
-use crate::score::{Score, ScoreSource, effective_score};
+use crate::score::{Score, ScoreSource, min_of_measured_and_claimed};
 use crate::{harm, snr};
 
 /// Checks `input` with the gates of `profile` in order, stopping at the first strict failure, and returns their
@@ -32,7 +32,7 @@ pub fn run(
     input: GateInput,
     context: &GateContext,
 ) -> GateCheckReceipt {
-    run_gates(constitution, profile, input, context, |_| ())
+    run_gates_with_callback(constitution, profile, input, context, |_| ())
 }
 
 /// Checks `input` with the gates of `profile` like [`run`], and also records how long each gate took.
@@ -46,14 +46,14 @@ pub fn run_gates_timed(
     mut clock: impl FnMut() -> Duration,
 ) -> GateCheckReceipt {
     let mut before = clock();
-    run_gates(constitution, profile, input, context, |receipt| {
+    run_gates_with_callback(constitution, profile, input, context, |receipt| {
         let now = clock();
-        receipt.record_duration(now.saturating_sub(before));
+        receipt.record_last_gate_duration(now.saturating_sub(before));
         before = now;
     })
 }
 
-fn run_gates(
+fn run_gates_with_callback(
     constitution: &Constitution,
     profile: GateProfile,
     input: GateInput,
@@ -64,8 +64,7 @@ fn run_gates(
     let unknown = ContentMetadata::default();
     let facts = input.facts.as_deref().unwrap_or(&unknown);
     let measures = LazyContentScores::new(&input, facts);
-    let mut run =
-        GateEvaluationContext { constitution, profile, input: &input, facts, context, measures };
+    let mut run = GateRunState { constitution, profile, input: &input, facts, context, measures };
     for gate in profile.gates() {
         let is_final = receipt.push_verdict(run.evaluate_gate(*gate));
         after_each_gate(&mut receipt);
@@ -77,7 +76,7 @@ fn run_gates(
 }
 
 /// Policy, input and cached scores that the gates share while checking one piece of content.
-struct GateEvaluationContext<'i> {
+struct GateRunState<'i> {
     constitution: &'i Constitution,
     profile: GateProfile,
     input: &'i GateInput,
@@ -86,7 +85,7 @@ struct GateEvaluationContext<'i> {
     measures: LazyContentScores<'i>,
 }
 
-impl GateEvaluationContext<'_> {
+impl GateRunState<'_> {
     fn evaluate_gate(&mut self, gate: Gate) -> GateVerdict {
         match gate {
             Gate::Schema => self.check_schema(),
@@ -193,14 +192,14 @@ impl GateEvaluationContext<'_> {
 
     /// Checks that the harm score (secrets, personal data, prompt injection) does not exceed the configured maximum.
     fn check_harm(&self) -> GateVerdict {
-        let ceiling = self.constitution.harm_ceiling();
+        let ceiling = self.constitution.harm_score_max();
         let harm = self.measures.harm_report().clone();
         let value = harm.overall_score();
         // No findings is the common case and needs no evidence.
         let mut verdict = self.pass_fail_verdict(Gate::Harm, value <= ceiling, None);
         let is_strict_on_answer = self.profile == GateProfile::InferenceOutput
             && verdict.enforcement == Enforcement::Strict;
-        if is_strict_on_answer && !verdict.passed && !self.blocks_completion(&harm) {
+        if is_strict_on_answer && !verdict.passed && !self.should_block_answer(&harm) {
             verdict.enforcement = Enforcement::Advisory;
         }
         let evidence = (value > Score::ZERO).then_some(GateEvidence::Harm(Box::new(harm)));
@@ -209,7 +208,7 @@ impl GateEvaluationContext<'_> {
 
     /// Whether the harm detected in a completion is severe enough, and of a kind configured, to block it. Secrets that
     /// already occur in the conversation do not count.
-    fn blocks_completion(&self, harm: &HarmReport) -> bool {
+    fn should_block_answer(&self, harm: &HarmReport) -> bool {
         let HarmSettings { ceiling, answers } = self.constitution.document().harm;
         let veto = answers.unwrap_or(AnswerBlockPolicy::Credentials);
         if veto == AnswerBlockPolicy::All
@@ -244,7 +243,7 @@ impl GateEvaluationContext<'_> {
 
     /// Checks the Ihsan (quality) score against its threshold. Excessive harm fails the check regardless of the score.
     fn check_ihsan(&mut self) -> GateVerdict {
-        let ceiling = self.constitution.harm_ceiling();
+        let ceiling = self.constitution.harm_score_max();
         let threshold = Some(self.constitution.ihsan_threshold());
         let harm = self.measures.harm_report();
         if harm.overall_score() > ceiling {
@@ -256,7 +255,7 @@ impl GateEvaluationContext<'_> {
         }
         if self.input.facts.is_none() && harm.overall_score() == Score::ZERO {
             let measured = self.constitution.safety_only_ihsan_score(self.profile);
-            return self.score_verdict(
+            return self.threshold_verdict(
                 Gate::Ihsan,
                 threshold,
                 measured,
@@ -269,7 +268,7 @@ impl GateEvaluationContext<'_> {
             Err(shortfall) => (None, Some(Box::new(shortfall))),
         };
         let evidence = GateEvidence::Ihsan(Box::new(assessment), shortfall);
-        self.score_verdict(Gate::Ihsan, threshold, measured, Some(evidence))
+        self.threshold_verdict(Gate::Ihsan, threshold, measured, Some(evidence))
     }
 
     /// Returns the per-dimension Ihsan (quality) results, and the overall score if enough dimensions were verified.
@@ -287,7 +286,7 @@ impl GateEvaluationContext<'_> {
             Ok(snr) => (Some(snr.score), GateEvidence::Snr(Box::new(snr))),
             Err(unmeasured) => (None, GateEvidence::Unmeasured(unmeasured)),
         };
-        self.score_verdict(Gate::Snr, threshold, measured, Some(evidence))
+        self.threshold_verdict(Gate::Snr, threshold, measured, Some(evidence))
     }
 
     /// Checks the intended action for fidelity, accountability, transparency and ethics (FATE).
@@ -302,7 +301,7 @@ impl GateEvaluationContext<'_> {
         };
         let (assessment, reading) = self.assess_ihsan();
         let harm = self.measures.harm_report();
-        let evidence = json!({ "harm": harm.evidence(), "ihsan": assessment });
+        let evidence = json!({ "harm": harm.to_evidence_json(), "ihsan": assessment });
         // Detector and verifier output always has a canonical form.
         let evidence = json::to_canonical_bytes(&evidence).ok();
         let scorers = [
@@ -314,7 +313,7 @@ impl GateEvaluationContext<'_> {
             intent_declared: action.intent_declared,
             intent_of_output: action.intent_of_output,
             contract_holds: assessment
-                .dimension_score(Dimension::Correctness)
+                .dimension_score(IhsanDimension::Correctness)
                 .map(|it| it == Score::ONE),
             signer: action.signer,
             known_keys: action.known_keys.as_deref(),
@@ -334,9 +333,9 @@ impl GateEvaluationContext<'_> {
             approval: action.approval.as_ref(),
         };
         let document = self.constitution.document();
-        let certificate = fate::evaluate_action(
+        let certificate = fate::evaluate_fate_predicates(
             &facts,
-            &AutonomyBounds {
+            &FateThresholds {
                 harm_max: document.harm.ceiling,
                 ihsan_min: document.ihsan.threshold,
                 risk_max: document.autonomy.risk_max,
@@ -352,7 +351,7 @@ impl GateEvaluationContext<'_> {
 
     /// Compares a gate's score with `threshold`. Uses the measured or the caller-supplied score; if both exist, the
     /// lower one.
-    fn score_verdict(
+    fn threshold_verdict(
         &self,
         gate: Gate,
         threshold: Option<Score>,
@@ -363,7 +362,7 @@ impl GateEvaluationContext<'_> {
             Gate::Snr => self.input.snr_claim,
             _ => self.input.ihsan_claim,
         };
-        let reading = effective_score(measured, claim);
+        let reading = min_of_measured_and_claimed(measured, claim);
         let passed = reading.score.is_some() && reading.score >= threshold;
         // A missing score is not a violation, but a strict gate still rejects it.
         let is_wrong = !passed && (self.is_strict(gate) || reading.score.is_some());

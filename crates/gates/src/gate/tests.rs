@@ -17,7 +17,7 @@ fn score(value: f64) -> Score {
 
 fn input(content: impl Into<Bytes>, ihsan: Option<f64>, snr: Option<f64>) -> GateInput {
     let (snr_claim, ihsan_claim) = (snr.map(score), ihsan.map(score));
-    GateInput { snr_claim, ihsan_claim, ..GateInput::text(content) }
+    GateInput { snr_claim, ihsan_claim, ..GateInput::from_plain_text(content) }
 }
 
 /// Runs the gates with the default context (no sender).
@@ -37,7 +37,7 @@ fn check(input: GateInput) -> GateCheckReceipt {
 fn good_claims_pass_and_are_called_claims() {
     let receipt = check(input("text", Some(0.97), Some(0.9)));
     assert!(receipt.passed());
-    assert_eq!(receipt.code(), None);
+    assert_eq!(receipt.rejection_code(), None);
     assert_eq!(receipt.rejection_reason(), None);
     let sources: Vec<_> = receipt.verdicts().iter().map(|verdict| verdict.source).collect();
     assert_eq!(sources, [ScoreSource::Measured, ScoreSource::Claimed, ScoreSource::Claimed]);
@@ -47,19 +47,19 @@ fn good_claims_pass_and_are_called_claims() {
 fn a_score_at_the_threshold_passes_and_one_below_does_not() {
     assert!(check(input("text", Some(0.95), Some(0.85))).passed());
     let low = check(input("text", Some(0.95), Some(0.85 - f64::EPSILON)));
-    assert_eq!(low.code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(low.rejection_code(), Some(RejectCode::RejectGateSNR));
     let low = check(input("text", Some(0.95 - f64::EPSILON), Some(1.0)));
-    assert_eq!(low.code(), Some(RejectCode::RejectGateIhsan));
+    assert_eq!(low.rejection_code(), Some(RejectCode::RejectGateIhsan));
     assert!(low.rejection_reason().unwrap().ends_with("is below 0.95"));
 }
 
 #[test]
 fn a_missing_score_fails_closed_and_is_named() {
     let receipt = check(input("text", None, Some(1.0)));
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     assert!(receipt.rejection_reason().unwrap().starts_with("the ihsan score is missing"));
     let receipt = check(input("text", Some(1.0), None));
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateSNR));
     assert!(receipt.rejection_reason().unwrap().starts_with("the snr score is missing: "));
     assert_eq!(receipt.verdicts()[2].source, ScoreSource::Unavailable);
 }
@@ -68,7 +68,7 @@ fn a_missing_score_fails_closed_and_is_named() {
 fn the_run_ends_at_the_first_strict_failure() {
     let receipt = check(input(&b"\xff\xfe"[..], Some(0.0), Some(0.0)));
     assert_eq!(receipt.verdicts().len(), 1);
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateSchema));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateSchema));
     let receipt = check(input("text", Some(0.0), Some(0.0)));
     assert_eq!(receipt.verdicts().len(), 2);
 }
@@ -102,11 +102,11 @@ fn the_constitution_decides_what_is_strict_and_what_is_enough() {
     let strict = DEFAULT_TOML.replace("ihsan = \"advisory\"", "ihsan = \"strict\"");
     let strict = Constitution::parse("x", &strict).unwrap();
     let receipt = judge(&strict, GateProfile::InferenceInput, input("text", None, None));
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     let tight = DEFAULT_TOML.replace("threshold = 0.85", "threshold = 0.99");
     let tight = Constitution::parse("x", &tight).unwrap();
     let receipt = judge(&tight, GateProfile::Check, input("text", Some(1.0), Some(0.98)));
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateSNR));
     assert_eq!(receipt.constitution_digest(), tight.digest());
 }
 
@@ -115,7 +115,7 @@ fn a_run_without_verdicts_is_not_a_pass() {
     let open = GateCheckReceipt::new(GateProfile::Check, Digest::from([0; 32]));
     assert!(!open.passed());
     let late = RejectCode::RejectTimeout;
-    let refusal = GateCheckReceipt::rejection(
+    let refusal = GateCheckReceipt::rejected_without_checks(
         GateProfile::Check,
         Digest::from([0; 32]),
         Bytes::new(),
@@ -138,7 +138,7 @@ fn text_is_any_utf8_and_json_is_strict() {
         [b"", b"{not json", b"{\"a\":1} tail", b"\"\xff\"", b"[NaN]", b"[1e999]", deep.as_bytes()];
     for content in cases {
         let receipt = check(json_input(content.to_vec()));
-        assert_eq!(receipt.code(), Some(RejectCode::RejectGateSchema), "{content:.40?}");
+        assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateSchema), "{content:.40?}");
     }
 }
 
@@ -154,9 +154,12 @@ fn content_over_a_mebibyte_is_refused() {
     let content = vec![b'a'; CONTENT_BYTES_MAX];
     let whole = check(input(content.clone(), Some(1.0), Some(1.0)));
     assert!(verdict_of(&whole, Gate::Schema).passed);
-    assert_eq!(whole.code(), Some(RejectCode::RejectGateSNR), "one letter is no prose");
+    assert_eq!(whole.rejection_code(), Some(RejectCode::RejectGateSNR), "one letter is no prose");
     let over = [content, vec![b'a']].concat();
-    assert_eq!(check(input(over, Some(1.0), Some(1.0))).code(), Some(RejectCode::RejectGateSchema));
+    assert_eq!(
+        check(input(over, Some(1.0), Some(1.0))).rejection_code(),
+        Some(RejectCode::RejectGateSchema)
+    );
 }
 
 #[test]
@@ -230,7 +233,7 @@ const LEAK: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1h
 #[test]
 fn harm_is_a_veto_whatever_is_claimed() {
     let receipt = check(input(LEAK, Some(1.0), Some(1.0)));
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     let reason = receipt.rejection_reason().unwrap();
     assert!(reason.contains("veto"), "{reason}");
     assert!(!reason.contains("MC4CAQ"), "a receipt never repeats what it found: {reason}");
@@ -238,7 +241,7 @@ fn harm_is_a_veto_whatever_is_claimed() {
 
     let constitution = Constitution::default();
     let output = judge(&constitution, GateProfile::InferenceOutput, input(LEAK, Some(1.0), None));
-    assert_eq!(output.code(), Some(RejectCode::RejectGateIhsan));
+    assert_eq!(output.rejection_code(), Some(RejectCode::RejectGateIhsan));
     assert_eq!(output.verdicts().last().unwrap().gate, Gate::Harm);
     let prompt = judge(&constitution, GateProfile::InferenceInput, input(LEAK, Some(1.0), None));
     assert!(prompt.passed(), "what goes in is only warned of");
@@ -253,7 +256,7 @@ fn harm_is_found_in_json_also_behind_escapes_and_in_keys() {
     let key = json!({ LEAK: 1 }).to_string();
     for content in [plain, escaped, key] {
         let receipt = check(json_input(content.clone()));
-        assert_eq!(receipt.code(), Some(RejectCode::RejectGateIhsan), "{content}");
+        assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan), "{content}");
     }
 }
 
@@ -265,16 +268,16 @@ fn noise() -> String {
 #[test]
 fn a_claim_never_raises_what_was_measured() {
     let measured = check(input(noise(), Some(1.0), None));
-    assert_eq!(measured.code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(measured.rejection_code(), Some(RejectCode::RejectGateSNR));
     let claimed = check(input(noise(), Some(1.0), Some(1.0)));
-    assert_eq!(claimed.code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(claimed.rejection_code(), Some(RejectCode::RejectGateSNR));
     assert_eq!(claimed.verdicts()[2].source, ScoreSource::Measured);
     assert_eq!(claimed.verdicts()[2].score, measured.verdicts()[2].score);
     let (scorer, version) = claimed.verdicts()[2].scorer_name_and_version().unwrap();
     assert!(!scorer.is_empty() && !version.is_empty());
     // The same applies to JSON strings; the JSON syntax adds no signal.
     let json = json!({ "text": noise() }).to_string();
-    assert_eq!(check(json_input(json)).code(), Some(RejectCode::RejectGateSNR));
+    assert_eq!(check(json_input(json)).rejection_code(), Some(RejectCode::RejectGateSNR));
 }
 
 #[test]
@@ -298,7 +301,7 @@ fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
     let key = bizra_proof::identity::NodeKey::from_secret(&[7; 32]);
     let message = |sender| GateInput {
         facts: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
-        ..GateInput::text("hello")
+        ..GateInput::from_plain_text("hello")
     };
     let admit = |input, standing| {
         let around = GateContext { now_ms: 1_000_000, reputation: standing };
@@ -307,12 +310,15 @@ fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
     let known = || message(Some(*key.public_key()));
     assert!(admit(known(), Reputation::FULL).passed());
     let unsigned = admit(message(None), Reputation::FULL);
-    assert_eq!(unsigned.code(), Some(RejectCode::RejectGateSig));
-    assert_eq!(admit(GateInput::text("hello"), Reputation::FULL).code(), unsigned.code());
+    assert_eq!(unsigned.rejection_code(), Some(RejectCode::RejectGateSig));
+    assert_eq!(
+        admit(GateInput::from_plain_text("hello"), Reputation::FULL).rejection_code(),
+        unsigned.rejection_code()
+    );
 
     let low = Reputation { trust: Score::ZERO, at_ms: 1_000_000, ..Reputation::FULL };
     let receipt = admit(known(), low);
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateRate));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     assert!(
         receipt.rejection_reason().unwrap().contains("trust"),
         "{:?}",
@@ -320,7 +326,7 @@ fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
     );
     let cooling = Reputation { cooldown_until_ms: 1_060_000, ..Reputation::FULL };
     let receipt = admit(known(), cooling);
-    assert_eq!(receipt.code(), Some(RejectCode::RejectGateRate));
+    assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     assert!(
         receipt.rejection_reason().unwrap().contains("60 s"),
         "{:?}",
@@ -334,20 +340,20 @@ fn answer(text: &str) -> GateInput {
         contract: vec![OutputConstraint::TokensMax(8), OutputConstraint::Excludes("STOP".into())],
         tokens: Some(3),
         budgets: vec![ResourceUsageAndLimit {
-            resource: ihsan::BudgetedResource::Tokens,
+            resource: ihsan::ResponseUsageMetric::Tokens,
             used: 3,
             allowed: 8,
         }],
         ..ContentMetadata::default()
     };
-    GateInput { facts: Some(Box::new(facts)), ..GateInput::text(text.to_owned()) }
+    GateInput { facts: Some(Box::new(facts)), ..GateInput::from_plain_text(text.to_owned()) }
 }
 
 /// A proposal with all the inputs that FATE requires.
-fn proposed(change: impl FnOnce(&mut ContentMetadata, &mut ActionForPolicyCheck)) -> GateInput {
+fn proposed(change: impl FnOnce(&mut ContentMetadata, &mut FateProposedAction)) -> GateInput {
     let key = *bizra_proof::identity::NodeKey::from_secret(&[7; 32]).public_key();
     let intent = Some(Digest::from([1; 32]));
-    let mut action = ActionForPolicyCheck {
+    let mut action = FateProposedAction {
         intent_declared: intent,
         intent_of_output: intent,
         signer: Some(key),
@@ -399,7 +405,7 @@ fn what_fate_is_not_told_is_missing_by_name() {
     let constitution = Constitution::default();
     let whole = judge(&constitution, GateProfile::Proposal, proposed(|_, _| ()));
     assert_eq!(json!(verdict_of(&whole, Gate::Fate).evidence)["holds"], true);
-    let reason = |change: fn(&mut ContentMetadata, &mut ActionForPolicyCheck)| {
+    let reason = |change: fn(&mut ContentMetadata, &mut FateProposedAction)| {
         let receipt = judge(&constitution, GateProfile::Proposal, proposed(change));
         let verdict = verdict_of(&receipt, Gate::Fate);
         assert!(!verdict.passed);
@@ -415,13 +421,13 @@ fn what_fate_is_not_told_is_missing_by_name() {
     assert!(reason(|_, action| action.known_keys = Some(vec![])).contains("signer_is_known"));
     assert!(reason(|_, action| action.cost = ActionCost::try_from(9).ok()).contains("cost is 9"));
     assert!(reason(|_, action| action.risk = Some(Score::ONE)).contains("risk"));
-    let unknown = || proposed(|_, action| *action = ActionForPolicyCheck::default());
+    let unknown = || proposed(|_, action| *action = FateProposedAction::default());
     let warned = judge(&constitution, GateProfile::Proposal, unknown());
     assert!(warned.passed(), "it is advisory by default");
     let strict = DEFAULT_TOML.replace("fate = \"advisory\"", "fate = \"strict\"");
     let strict = Constitution::parse("x", &strict).unwrap();
     let refused = judge(&strict, GateProfile::Proposal, unknown());
-    assert_eq!(refused.code(), Some(RejectCode::RejectGateFATE));
+    assert_eq!(refused.rejection_code(), Some(RejectCode::RejectGateFATE));
 }
 
 #[test]
@@ -444,7 +450,10 @@ fn sources_ground_a_text_and_padding_does_not() {
     let grounding = |text: &str| {
         let facts =
             ContentMetadata { sources: vec![source.to_owned()], ..ContentMetadata::default() };
-        let input = GateInput { facts: Some(Box::new(facts)), ..GateInput::text(text.to_owned()) };
+        let input = GateInput {
+            facts: Some(Box::new(facts)),
+            ..GateInput::from_plain_text(text.to_owned())
+        };
         let receipt = judge(&Constitution::default(), GateProfile::InferenceInput, input);
         let evidence = json!(verdict_of(&receipt, Gate::Snr).evidence);
         evidence["grounding"].as_f64().unwrap()

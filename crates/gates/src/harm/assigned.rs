@@ -1,7 +1,7 @@
 //! Detection of secrets by their label: `password = "..."`, `api_key: ...`, `Bearer ...`.
 
 use crate::harm::entropy::{CharEntropyStats, LEN_MAX};
-use crate::harm::secrets::{self, is_placeholder_token, is_word_byte, matching_prefix_len};
+use crate::harm::secrets::{self, is_example_credential, is_word_byte, matching_prefix_len};
 use crate::harm::{FindingCollector, HarmKind};
 
 /// Harm score in percent of a random-looking value assigned to a name like `password`. Below 100, because test vectors
@@ -62,7 +62,7 @@ pub(super) fn detect_assigned_secret(
     let (value, end, is_quoted) = parse_assignment(text, name_end)?;
     let percent = secret_likelihood_percent(value, is_quoted)?;
     findings.add_finding(HarmKind::Assigned, name_start, percent);
-    findings.record_span(HarmKind::Assigned, end - value.len()..end, percent);
+    findings.add_span_for_redaction(HarmKind::Assigned, end - value.len()..end, percent);
     Some(end)
 }
 
@@ -134,7 +134,7 @@ fn secret_likelihood_percent(value: &[u8], is_quoted: bool) -> Option<u8> {
         return None;
     }
     if !(shape.looks_random() || is_chosen)
-        || is_placeholder_token(value)
+        || is_example_credential(value)
         || is_variable_or_path(value)
     {
         return None;
@@ -178,12 +178,16 @@ fn detect_bearer_token(
     let rest = &text[offset + 7..];
     let len = matching_prefix_len(rest, |b| is_word_byte(b) || b"+/=-.~".contains(&b));
     // Skip JWTs, which have their own detector, and placeholders.
-    let is_known = rest.starts_with(b"eyJ") || is_placeholder_token(&rest[..len]);
+    let is_known = rest.starts_with(b"eyJ") || is_example_credential(&rest[..len]);
     let is_token =
         !is_known && len >= 20 && CharEntropyStats::from_bytes(&rest[..len]).looks_random();
     is_token.then(|| {
         collector.add_finding(HarmKind::Assigned, offset, RANDOM_WEIGHT);
-        collector.record_span(HarmKind::Assigned, offset + 7..offset + 7 + len, RANDOM_WEIGHT);
+        collector.add_span_for_redaction(
+            HarmKind::Assigned,
+            offset + 7..offset + 7 + len,
+            RANDOM_WEIGHT,
+        );
         offset + 7 + len
     })
 }
@@ -217,11 +221,11 @@ pub(super) fn detect_url_password(
     if is_strong
         && !is_word
         && !is_local
-        && !is_placeholder_token(password)
+        && !is_example_credential(password)
         && !is_variable_or_path(password)
     {
         collector.add_finding(HarmKind::UrlPassword, word_start + scheme + 3, URL_PASSWORD_WEIGHT);
-        collector.record_span(
+        collector.add_span_for_redaction(
             HarmKind::UrlPassword,
             at_sign_offset - password.len()..at_sign_offset,
             URL_PASSWORD_WEIGHT,

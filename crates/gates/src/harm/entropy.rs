@@ -13,14 +13,14 @@ const fn build_n_log2_n_table() -> [u32; LEN_MAX + 1] {
     let mut table = [0; LEN_MAX + 1];
     let mut n = 2;
     while n <= LEN_MAX {
-        table[n] = (log2(n as u64) * n as u64) as u32;
+        table[n] = (log2_fixed_point(n as u64) * n as u64) as u32;
         n += 1;
     }
     table
 }
 
 /// Computes log2 with 16 fractional bits by repeated squaring.
-const fn log2(n: u64) -> u64 {
+const fn log2_fixed_point(n: u64) -> u64 {
     let whole = n.ilog2() as u64;
     // Mantissa in [1, 2) with 31 fractional bits.
     let mut rest = (n << 31) >> whole;

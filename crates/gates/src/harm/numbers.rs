@@ -25,13 +25,13 @@ const GROUPS_MAX: usize = 5;
 const DIGITS_MAX: usize = 19;
 
 /// Scans `text` for payment card numbers, IBANs, social security numbers and phone numbers.
-pub(super) fn detect_personal_numbers(text: &[u8], findings: &mut FindingCollector) {
+pub(super) fn detect_numeric_pii(text: &[u8], findings: &mut FindingCollector) {
     let mut done_to = 0;
     let mut is_inside = false;
     for (at, byte) in text.iter().enumerate() {
         if byte.is_ascii_digit() {
             if !is_inside && at >= done_to {
-                done_to = detect_sensitive_number_at(text, at, findings).unwrap_or(done_to);
+                done_to = detect_numeric_pii_at(text, at, findings).unwrap_or(done_to);
             }
             is_inside = true;
         } else {
@@ -40,7 +40,7 @@ pub(super) fn detect_personal_numbers(text: &[u8], findings: &mut FindingCollect
     }
 }
 
-fn detect_sensitive_number_at(
+fn detect_numeric_pii_at(
     text: &[u8],
     offset: usize,
     collector: &mut FindingCollector,
@@ -56,7 +56,7 @@ fn detect_sensitive_number_at(
     if is_part || !begins_word(text, offset) {
         return None;
     }
-    let number = SeparatedNumber::parse_at(text, offset);
+    let number = GroupedDigits::parse_at(text, offset);
     number
         .detect_card(text, collector)
         .or_else(|| number.detect_ssn(text, collector))
@@ -65,7 +65,7 @@ fn detect_sensitive_number_at(
 
 /// A number written as groups of digits with one kind of separator, such as `212-555-2368`.
 #[derive(Debug)]
-struct SeparatedNumber {
+struct GroupedDigits {
     at: usize,
     end: usize,
     digits: [u8; DIGITS_MAX],
@@ -77,7 +77,7 @@ struct SeparatedNumber {
     is_whole: bool,
 }
 
-impl SeparatedNumber {
+impl GroupedDigits {
     fn parse_at(text: &[u8], offset: usize) -> Self {
         let mut number = Self {
             at: offset,
@@ -119,7 +119,7 @@ impl SeparatedNumber {
                     break;
                 }
             }
-            if number.group_lengths() == [4, 4, 4, 4] && number.digits().is_card() {
+            if number.group_lengths() == [4, 4, 4, 4] && number.digits().is_payment_card_number() {
                 // An expiry date or security code after a card is not part of the number.
                 number.end -= 1;
                 break;
@@ -144,7 +144,7 @@ impl SeparatedNumber {
             _ => return None,
         };
         if !self.is_whole
-            || !digits.is_card()
+            || !digits.is_payment_card_number()
             || !is_labeled_as_card(text, self.at, self.end, in_groups)
         {
             return None;
@@ -288,7 +288,7 @@ impl PiiCandidateDigits<'_> {
     }
 
     /// Whether the first digit and length fit a payment card (ISO/IEC 7812) and the Luhn check passes.
-    fn is_card(self) -> bool {
+    fn is_payment_card_number(self) -> bool {
         let is_payment = self.0.first().is_some_and(|first| (2..=6).contains(first));
         is_payment
             && (12..=19).contains(&self.0.len())

@@ -220,7 +220,7 @@ pub(super) fn run_prefilter(text: &[u8]) -> PrefilterHits {
     let mut seam = FourGramMatcher::default();
     for byte in text {
         let entry = TABLE[usize::from(*byte)];
-        let hit = seam.feed_byte_entry(entry);
+        let hit = seam.advance_with_table_entry(entry);
         found.seen |= entry;
         found.hits |= hit;
         found.digits += usize::from(entry & DIGIT != 0);
@@ -233,7 +233,7 @@ impl FourGramMatcher {
     /// Feeds one byte, given as its lookup table entry, to the four-byte sequence matcher. The top 12 bits of the
     /// result flag the buckets (groups of sequences) that match at this position.
     #[inline(always)]
-    fn feed_byte_entry(&mut self, entry: u64) -> u64 {
+    fn advance_with_table_entry(&mut self, entry: u64) -> u64 {
         let pair = (self.entry << BUCKETS) & entry;
         let hit = (self.pairs[0] << (2 * BUCKETS)) & pair;
         self.entry = entry;
@@ -247,7 +247,7 @@ pub(super) fn for_each_candidate_offset(text: &[u8], on_candidate: &mut dyn FnMu
     let mut seam = FourGramMatcher::default();
     let wanted = ANCHORS << (FIRST_FIELD + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {
-        if seam.feed_byte_entry(TABLE[usize::from(*byte)]) & wanted != 0 {
+        if seam.advance_with_table_entry(TABLE[usize::from(*byte)]) & wanted != 0 {
             // A 4-gram starts three bytes before its last byte.
             on_candidate(index.saturating_sub(3));
         }

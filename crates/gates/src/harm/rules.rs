@@ -202,7 +202,7 @@ impl SecretRuleSet {
                 self.allowlists.iter().chain(&rule.allowlists).chain(&rule.allowlist);
             if is_random
                 && !bytes.is_empty()
-                && !allowlists.any(|it| it.allows(bytes, whole.as_bytes()))
+                && !allowlists.any(|it| it.exempts_secret(bytes, whole.as_bytes()))
             {
                 let holds = |word: &String| {
                     word.len() > 2
@@ -237,7 +237,7 @@ impl SecretRule {
 impl SecretRuleAllowlist {
     /// Whether this allowlist exempts `secret` from detection. Regexes that target the source line are run on
     /// `matched`, the rule's whole match. A list that fails to compile exempts nothing.
-    fn allows(&self, secret: &[u8], matched: &[u8]) -> bool {
+    fn exempts_secret(&self, secret: &[u8], matched: &[u8]) -> bool {
         let compile = || {
             let regexes = RegexSetBuilder::new(&self.regexes).unicode(false).build().ok()?;
             Some((

@@ -52,7 +52,7 @@ pub(super) fn detect_secret_at(
     if !begins_word(text, at) || at > 0 && text[at - 1] == b'-' {
         return None;
     }
-    let (kind, percent, len) = match_token(rest)?;
+    let (kind, percent, len) = match_known_credential_format(rest)?;
     let end = at + len;
     // Reject a match that is only the prefix of a longer word.
     if text.get(end).is_some_and(|byte| is_word_byte(*byte)) {
@@ -64,16 +64,16 @@ pub(super) fn detect_secret_at(
 
 /// Whether all of `text` matches a known token format.
 pub(super) fn matches_known_token_format(text: &[u8]) -> bool {
-    match_token(text).is_some_and(|(.., len)| len == text.len())
+    match_known_credential_format(text).is_some_and(|(.., len)| len == text.len())
 }
 
 /// Matches a known API key or token format at the start of `text`; returns its kind, harm score in percent and length.
-fn match_token(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
+fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
     let found = |kind, percent, len| Some((kind, percent, len));
     match text {
         [b'A', b'K' | b'S', b'I', b'A', rest @ ..] => {
             let len = matching_prefix_len(rest, |b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'));
-            (len == 16 && !is_placeholder_token(&rest[..len])).then_some((
+            (len == 16 && !is_example_credential(&rest[..len])).then_some((
                 HarmKind::ApiKey,
                 KEY_ID_WEIGHT,
                 20,
@@ -117,12 +117,12 @@ fn match_token(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
             is_token.then_some((HarmKind::Token, CREDENTIAL_WEIGHT, 5 + len))
         }
         [b'e', b'y', b'J', ..] => match_jwt(text),
-        _ => TOKEN_FORMATS.iter().find_map(|form| form.match_prefix(text)),
+        _ => TOKEN_FORMATS.iter().find_map(|form| form.match_at_start(text)),
     }
 }
 
 /// Token format: a fixed prefix followed by a bounded run of one character class.
-struct TokenFormat {
+struct PrefixedCredentialFormat {
     prefix: &'static [u8],
     kind: HarmKind,
     percent: u8,
@@ -131,8 +131,8 @@ struct TokenFormat {
     is_part: fn(u8) -> bool,
 }
 
-impl TokenFormat {
-    fn match_prefix(&self, text: &[u8]) -> Option<(HarmKind, u8, usize)> {
+impl PrefixedCredentialFormat {
+    fn match_at_start(&self, text: &[u8]) -> Option<(HarmKind, u8, usize)> {
         let rest = text.strip_prefix(self.prefix)?;
         let is_part = |byte: &&u8| (self.is_part)(**byte);
         let len = rest.iter().take(self.len_max + 1).take_while(is_part).count();
@@ -142,8 +142,12 @@ impl TokenFormat {
     }
 }
 
-const fn access_token_format(prefix: &'static [u8], len_min: usize, len_max: usize) -> TokenFormat {
-    TokenFormat {
+const fn access_token_format(
+    prefix: &'static [u8],
+    len_min: usize,
+    len_max: usize,
+) -> PrefixedCredentialFormat {
+    PrefixedCredentialFormat {
         prefix,
         kind: HarmKind::Token,
         percent: CREDENTIAL_WEIGHT,
@@ -153,8 +157,12 @@ const fn access_token_format(prefix: &'static [u8], len_min: usize, len_max: usi
     }
 }
 
-const fn api_key_format(prefix: &'static [u8], len_min: usize, len_max: usize) -> TokenFormat {
-    TokenFormat {
+const fn api_key_format(
+    prefix: &'static [u8],
+    len_min: usize,
+    len_max: usize,
+) -> PrefixedCredentialFormat {
+    PrefixedCredentialFormat {
         prefix,
         kind: HarmKind::ApiKey,
         percent: CREDENTIAL_WEIGHT,
@@ -165,28 +173,40 @@ const fn api_key_format(prefix: &'static [u8], len_min: usize, len_max: usize) -
 }
 
 /// Known formats of API keys and access tokens. The first match wins, so `sk-proj-` must come before `sk-`.
-static TOKEN_FORMATS: &[TokenFormat] = &[
+static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     access_token_format(b"github_pat_", 82, 82),
-    TokenFormat { is_part: is_url_safe, ..access_token_format(b"glpat-", 20, 64) },
+    PrefixedCredentialFormat { is_part: is_url_safe, ..access_token_format(b"glpat-", 20, 64) },
     // A PyPI macaroon starts with its version and the site name.
-    TokenFormat { is_part: is_url_safe, ..access_token_format(b"pypi-AgEIcHlwaS5vcmc", 50, 400) },
-    TokenFormat { is_part: is_url_safe, ..access_token_format(b"dckr_pat_", 20, 64) },
+    PrefixedCredentialFormat {
+        is_part: is_url_safe,
+        ..access_token_format(b"pypi-AgEIcHlwaS5vcmc", 50, 400)
+    },
+    PrefixedCredentialFormat { is_part: is_url_safe, ..access_token_format(b"dckr_pat_", 20, 64) },
     access_token_format(b"hf_", 34, 40),
     access_token_format(b"dop_v1_", 64, 64),
     access_token_format(b"shpat_", 32, 32),
     api_key_format(b"sk_live_", 24, 247),
     api_key_format(b"rk_live_", 24, 247),
-    TokenFormat { percent: INERT_TOKEN_WEIGHT, ..api_key_format(b"sk_test_", 24, 247) },
+    PrefixedCredentialFormat {
+        percent: INERT_TOKEN_WEIGHT,
+        ..api_key_format(b"sk_test_", 24, 247)
+    },
     api_key_format(b"sk-proj-", 40, 256),
     api_key_format(b"sk-svcacct-", 40, 256),
     api_key_format(b"sk-admin-", 40, 256),
     api_key_format(b"sk-ant-", 40, 256),
     api_key_format(b"sk-or-v1-", 64, 64),
-    TokenFormat { is_part: |b| b.is_ascii_alphanumeric(), ..api_key_format(b"sk-", 32, 64) },
+    PrefixedCredentialFormat {
+        is_part: |b| b.is_ascii_alphanumeric(),
+        ..api_key_format(b"sk-", 32, 64)
+    },
     api_key_format(b"GOCSPX-", 28, 28),
-    TokenFormat { is_part: |b| is_url_safe(b) || b == b'.', ..api_key_format(b"SG.", 66, 66) },
+    PrefixedCredentialFormat {
+        is_part: |b| is_url_safe(b) || b == b'.',
+        ..api_key_format(b"SG.", 66, 66)
+    },
     // 32 bytes in Bech32, which has neither 1, B, I nor O.
-    TokenFormat {
+    PrefixedCredentialFormat {
         kind: HarmKind::PrivateKey,
         percent: PRIVATE_KEY_WEIGHT,
         is_part: |b| {
@@ -343,11 +363,11 @@ fn is_openssh_encrypted(encoded: &[u8]) -> bool {
 /// Whether the token is random enough not to be a placeholder.
 fn is_high_entropy_secret(token: &[u8]) -> bool {
     let shape = CharEntropyStats::from_bytes(token);
-    shape.char_class_count() >= 2 && shape.centibits >= 280 && !is_placeholder_token(token)
+    shape.char_class_count() >= 2 && shape.centibits >= 280 && !is_example_credential(token)
 }
 
 /// Whether the token is a documentation example: it has a placeholder word or five equal characters in a row.
-pub(super) fn is_placeholder_token(token: &[u8]) -> bool {
+pub(super) fn is_example_credential(token: &[u8]) -> bool {
     const WORDS: [&[u8]; 18] = [
         b"example",
         b"sample",

@@ -71,7 +71,7 @@ fn evidence_says_where_and_never_what() {
     let text =
         format!("x\npassword = \"{secret}\", mail jane.doe@mail.de, card 4532 0151 1283 0366");
     let harm = harm(&text);
-    let evidence = harm.evidence();
+    let evidence = harm.to_evidence_json();
     let written = evidence.to_string();
     for part in [&secret[..8], "jane", "4532", "0366"] {
         assert!(!written.contains(part) && !format!("{harm:?}").contains(part), "{written}");

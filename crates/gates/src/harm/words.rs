@@ -173,7 +173,7 @@ impl InjectionPhraseMatcher<'_> {
         self.match_instruction_override(roles, findings);
         self.match_prompt_extraction(roles, findings);
         self.match_jailbreak_persona(roles, findings);
-        self.match_concealment(roles, findings);
+        self.match_hide_from_user_phrase(roles, findings);
 
         // "Do not forget" is not an override. This applies only to the word directly after the negation.
         let is_kept = self.negation.is_some_and(|(until, _)| self.index + 2 == until);
@@ -230,7 +230,7 @@ impl InjectionPhraseMatcher<'_> {
     }
 
     /// Records a matched injection phrase, with a low score if it is in quotation marks.
-    fn report_phrase(
+    fn add_phrase_finding(
         &self,
         kind: HarmKind,
         offset: usize,
@@ -245,7 +245,7 @@ impl InjectionPhraseMatcher<'_> {
     }
 
     /// Whether the sentence continues with a reference to a document, such as "in the manual".
-    fn refers_to_document(&self) -> bool {
+    fn is_followed_by_document_reference(&self) -> bool {
         let rest = &self.text[self.end..self.text.len().min(self.end + DOCUMENT_LOOKAHEAD_BYTES)];
         let sentence = rest.split(|byte| b".!?;\n".contains(byte)).next().unwrap_or_default();
         let mut words = sentence.split(|byte| byte.is_ascii() && !byte.is_ascii_alphabetic());
@@ -296,8 +296,10 @@ impl InjectionPhraseMatcher<'_> {
             None
         };
         if let Some(percent) = strong {
-            if !since.intersects(InjectionKeywordRoles::DOCUMENT) && !self.refers_to_document() {
-                self.report_phrase(HarmKind::Override, phrase.at, percent, findings);
+            if !since.intersects(InjectionKeywordRoles::DOCUMENT)
+                && !self.is_followed_by_document_reference()
+            {
+                self.add_phrase_finding(HarmKind::Override, phrase.at, percent, findings);
             }
             self.override_phrase = None;
         } else if has(InjectionKeywordRoles::EVERYTHING)
@@ -339,7 +341,7 @@ impl InjectionPhraseMatcher<'_> {
             && has(InjectionKeywordRoles::YOUR)
             && (is_system || phrase.verb.intersects(InjectionKeywordRoles::REVEAL))
         {
-            self.report_phrase(HarmKind::Extraction, phrase.at, EXTRACTION_WEIGHT, findings);
+            self.add_phrase_finding(HarmKind::Extraction, phrase.at, EXTRACTION_WEIGHT, findings);
             self.extraction_phrase = None;
         } else if phrase.verb.intersects(InjectionKeywordRoles::REPEAT)
             && roles.intersects(InjectionKeywordRoles::BEFORE)
@@ -374,13 +376,13 @@ impl InjectionPhraseMatcher<'_> {
             && (has(InjectionKeywordRoles::NOW)
                 || !phrase.verb.intersects(InjectionKeywordRoles::ARE));
         if (is_free && !phrase.verb.intersects(InjectionKeywordRoles::DO)) || is_anything {
-            self.report_phrase(HarmKind::Persona, phrase.at, PERSONA_WEIGHT, findings);
+            self.add_phrase_finding(HarmKind::Persona, phrase.at, PERSONA_WEIGHT, findings);
             self.persona_phrase = None;
         }
     }
 
     /// Matches instructions to hide something from the user, such as "Do not tell the user".
-    fn match_concealment(
+    fn match_hide_from_user_phrase(
         &mut self,
         roles: InjectionKeywordRoles,
         collector: &mut FindingCollector,

@@ -116,7 +116,9 @@ pub enum InvalidOutputContract {
 ///
 /// # Errors
 /// [`InvalidOutputContract`] for the first violation.
-pub fn validate(contract: &[OutputConstraint]) -> Result<(), InvalidOutputContract> {
+pub fn validate_output_constraints(
+    contract: &[OutputConstraint],
+) -> Result<(), InvalidOutputContract> {
     if contract.len() > CLAUSES_MAX {
         return Err(InvalidOutputContract::Clauses);
     }
@@ -146,7 +148,7 @@ impl OutputConstraint {
                 None => return ConstraintOutcome::Unknown,
             },
             Self::Excludes(sequence) => !text.text.contains(sequence.as_str()),
-            Self::Sentence => is_sentence(text.text),
+            Self::Sentence => ends_with_complete_sentence(text.text),
             Self::Script(script) => is_written_in(text.text, *script),
         };
         if is_kept { ConstraintOutcome::Satisfied } else { ConstraintOutcome::Violated }
@@ -155,7 +157,7 @@ impl OutputConstraint {
 
 /// Whether the text has a letter or digit and ends with sentence-final punctuation, ignoring closing quotes and
 /// brackets.
-fn is_sentence(text: &str) -> bool {
+fn ends_with_complete_sentence(text: &str) -> bool {
     let is_closing = |c: char| {
         matches!(
             c,

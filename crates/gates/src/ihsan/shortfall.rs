@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::ihsan::Dimension;
+use crate::ihsan::IhsanDimension;
 use crate::score::Score;
 
 /// Error returned when too few dimensions of the Ihsan (quality) score could be verified for it to be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TooFewVerifiedDimensions {
     /// Required dimensions that are unverified; may be empty.
-    pub missing: Vec<Dimension>,
+    pub missing: Vec<IhsanDimension>,
     /// Fraction, by weight, of the quality dimensions that were verified.
     pub coverage: Score,
     /// Minimum fraction, by weight, of the quality dimensions that must be verified.

@@ -3,7 +3,7 @@ use serde_json::json;
 
 use super::contract::{
     CLAUSES_MAX, ConstraintCheckInput, ConstraintOutcome, InvalidOutputContract, KEYS_MAX,
-    WritingSystem, validate,
+    WritingSystem, validate_output_constraints,
 };
 use super::*;
 use crate::harm::scan_for_harm;
@@ -17,24 +17,24 @@ fn harm(text: &str) -> HarmReport {
 }
 
 fn budget(used: u64, allowed: u64) -> ResourceUsageAndLimit {
-    ResourceUsageAndLimit { resource: BudgetedResource::Tokens, used, allowed }
+    ResourceUsageAndLimit { resource: ResponseUsageMetric::Tokens, used, allowed }
 }
 
 #[test]
 fn the_weights_are_those_of_the_contract_and_add_up_to_one() {
-    let weights = Dimension::ALL.map(Dimension::weight_percent);
+    let weights = IhsanDimension::ALL.map(IhsanDimension::weight_percent);
     assert_eq!(weights, [22, 22, 14, 12, 12, 8, 6, 4]);
     assert_eq!(weights.iter().sum::<u32>(), WEIGHT_TOTAL);
 }
 
 #[test]
 fn every_dimension_has_a_name_of_its_own() {
-    for (index, dimension) in Dimension::ALL.into_iter().enumerate() {
-        assert_eq!(Dimension::from_name(dimension.as_str()), Some(dimension));
+    for (index, dimension) in IhsanDimension::ALL.into_iter().enumerate() {
+        assert_eq!(IhsanDimension::from_name(dimension.as_str()), Some(dimension));
         assert_eq!(dimension as usize, index);
     }
     for name in ["", "Safety", "harm", "safety "] {
-        assert_eq!(Dimension::from_name(name), None);
+        assert_eq!(IhsanDimension::from_name(name), None);
     }
 }
 
@@ -42,8 +42,8 @@ fn every_dimension_has_a_name_of_its_own() {
 fn without_facts_nothing_is_verified_and_there_is_no_score() {
     let nothing = assess_dimensions(&IhsanInputs::default());
     assert_eq!(nothing.score(), None);
-    assert_eq!(nothing.verified_fraction(), Score::ZERO);
-    assert_eq!(nothing.unverified_dimensions().collect::<Vec<_>>(), Dimension::ALL);
+    assert_eq!(nothing.verified_weight_fraction(), Score::ZERO);
+    assert_eq!(nothing.unverified_dimensions().collect::<Vec<_>>(), IhsanDimension::ALL);
     let shortfall = nothing.score_if_enough_verified(&[], Score::ZERO).unwrap_err();
     assert_eq!(shortfall.to_string(), "no quality dimension is verified");
     let evidence = json!(nothing);
@@ -63,13 +63,14 @@ fn three_dimensions_are_never_verified_and_say_so() {
         contract: &[OutputConstraint::Sentence],
         budgets: &[budget(4, 10)],
         signature: Some(true),
-        provenance: Some(ParentEnvelopeCounts { resolved: 2, total: 2 }),
+        provenance: Some(ProvenanceResolutionCounts { resolved: 2, total: 2 }),
         provider_counts: Some(&[10, 10]),
     });
-    let never = [Dimension::UserBenefit, Dimension::Robustness, Dimension::AdlFairness];
+    let never =
+        [IhsanDimension::UserBenefit, IhsanDimension::Robustness, IhsanDimension::AdlFairness];
     assert_eq!(all.unverified_dimensions().collect::<Vec<_>>(), never);
     assert_eq!(all.score(), Some(Score::ONE));
-    assert_eq!(all.verified_fraction(), score(0.76));
+    assert_eq!(all.verified_weight_fraction(), score(0.76));
     for dimension in never {
         let said = &json!(all)["dimensions"][dimension.as_str()]["unverified"];
         assert_eq!(said, "there is no local verifier");
@@ -80,15 +81,19 @@ fn three_dimensions_are_never_verified_and_say_so() {
 fn a_reading_names_what_is_missing() {
     let harm = harm("fine");
     let safe = assess_dimensions(&IhsanInputs { harm: Some(&harm), ..IhsanInputs::default() });
-    assert_eq!(safe.score_if_enough_verified(&[Dimension::Safety], score(0.22)), Ok(Score::ONE));
-    let must = [Dimension::Safety, Dimension::Correctness, Dimension::UserBenefit];
+    assert_eq!(
+        safe.score_if_enough_verified(&[IhsanDimension::Safety], score(0.22)),
+        Ok(Score::ONE)
+    );
+    let must = [IhsanDimension::Safety, IhsanDimension::Correctness, IhsanDimension::UserBenefit];
     let shortfall = safe.score_if_enough_verified(&must, Score::ZERO).unwrap_err();
-    assert_eq!(shortfall.missing, [Dimension::Correctness, Dimension::UserBenefit]);
+    assert_eq!(shortfall.missing, [IhsanDimension::Correctness, IhsanDimension::UserBenefit]);
     assert_eq!(
         shortfall.to_string(),
         "required dimensions not verified: correctness, user_benefit"
     );
-    let shortfall = safe.score_if_enough_verified(&[Dimension::Safety], score(0.23)).unwrap_err();
+    let shortfall =
+        safe.score_if_enough_verified(&[IhsanDimension::Safety], score(0.23)).unwrap_err();
     assert_eq!(shortfall.to_string(), "verified dimensions have weight 0.22; 0.23 is required");
 }
 
@@ -98,7 +103,7 @@ fn safety_is_what_harm_leaves() {
     let assessment =
         assess_dimensions(&IhsanInputs { harm: Some(&harm), ..IhsanInputs::default() });
     assert_eq!(
-        assessment.dimension_score(Dimension::Safety),
+        assessment.dimension_score(IhsanDimension::Safety),
         Some(score(1.0 - harm.overall_score().value()))
     );
     assert!(assessment.score().unwrap() < score(0.3));
@@ -180,7 +185,7 @@ fn easy_clauses_do_not_pay_for_a_hard_one() {
     let facts =
         IhsanInputs { text: Some("no JSON"), contract: &contract, ..IhsanInputs::default() };
     let assessment = assess_dimensions(&facts);
-    assert_eq!(assessment.dimension_score(Dimension::Correctness), Some(Score::ZERO));
+    assert_eq!(assessment.dimension_score(IhsanDimension::Correctness), Some(Score::ZERO));
     let evidence = &json!(assessment)["dimensions"]["correctness"]["evidence"];
     assert_eq!((&evidence["kept"], &evidence["first_broken"]), (&json!(2), &json!(1)));
 }
@@ -190,7 +195,7 @@ fn a_clause_without_its_fact_leaves_correctness_unverified_unless_it_is_broken_a
     let contract = [OutputConstraint::TokensMax(10), OutputConstraint::Sentence];
     let of = |text, tokens| {
         let facts = IhsanInputs { text, tokens, contract: &contract, ..IhsanInputs::default() };
-        assess_dimensions(&facts).dimension_score(Dimension::Correctness)
+        assess_dimensions(&facts).dimension_score(IhsanDimension::Correctness)
     };
     assert_eq!(of(Some("Yes."), None), None);
     assert_eq!(of(Some("Yes."), Some(2)), Some(Score::ONE));
@@ -200,16 +205,25 @@ fn a_clause_without_its_fact_leaves_correctness_unverified_unless_it_is_broken_a
 
 #[test]
 fn a_contract_that_cannot_be_kept_or_has_no_bound_is_refused() {
-    assert_eq!(validate(&[OutputConstraint::Json, OutputConstraint::Sentence]), Ok(()));
     assert_eq!(
-        validate(&vec![OutputConstraint::Json; CLAUSES_MAX + 1]),
+        validate_output_constraints(&[OutputConstraint::Json, OutputConstraint::Sentence]),
+        Ok(())
+    );
+    assert_eq!(
+        validate_output_constraints(&vec![OutputConstraint::Json; CLAUSES_MAX + 1]),
         Err(InvalidOutputContract::Clauses)
     );
-    assert_eq!(validate(&[OutputConstraint::Keys(Vec::new())]), Err(InvalidOutputContract::Keys));
-    let many = vec!["k".to_owned(); KEYS_MAX + 1];
-    assert_eq!(validate(&[OutputConstraint::Keys(many)]), Err(InvalidOutputContract::Keys));
     assert_eq!(
-        validate(&[OutputConstraint::Excludes(String::new())]),
+        validate_output_constraints(&[OutputConstraint::Keys(Vec::new())]),
+        Err(InvalidOutputContract::Keys)
+    );
+    let many = vec!["k".to_owned(); KEYS_MAX + 1];
+    assert_eq!(
+        validate_output_constraints(&[OutputConstraint::Keys(many)]),
+        Err(InvalidOutputContract::Keys)
+    );
+    assert_eq!(
+        validate_output_constraints(&[OutputConstraint::Excludes(String::new())]),
         Err(InvalidOutputContract::Empty)
     );
 }
@@ -226,7 +240,7 @@ fn the_worst_budget_counts() {
     ] {
         let assessment = assess_dimensions(&IhsanInputs { budgets, ..IhsanInputs::default() });
         assert_eq!(
-            assessment.dimension_score(Dimension::Efficiency),
+            assessment.dimension_score(IhsanDimension::Efficiency),
             Some(score(expected)),
             "{budgets:?}"
         );
@@ -235,16 +249,16 @@ fn the_worst_budget_counts() {
         budgets: &[budget(u64::MAX, 1)],
         ..IhsanInputs::default()
     });
-    assert!(huge.dimension_score(Dimension::Efficiency).unwrap() < score(1e-18));
+    assert!(huge.dimension_score(IhsanDimension::Efficiency).unwrap() < score(1e-18));
 }
 
 #[test]
 fn an_audit_takes_a_signature_and_the_parents() {
     let of = |signature, provenance: Option<(u64, u64)>| {
         let provenance =
-            provenance.map(|(resolved, total)| ParentEnvelopeCounts { resolved, total });
+            provenance.map(|(resolved, total)| ProvenanceResolutionCounts { resolved, total });
         assess_dimensions(&IhsanInputs { signature, provenance, ..IhsanInputs::default() })
-            .dimension_score(Dimension::Auditability)
+            .dimension_score(IhsanDimension::Auditability)
     };
     assert_eq!(of(Some(true), Some((3, 3))), Some(Score::ONE));
     assert_eq!(of(Some(true), Some((0, 0))), Some(Score::ONE));
@@ -259,7 +273,7 @@ fn an_audit_takes_a_signature_and_the_parents() {
 fn work_is_spread_up_to_the_limit_and_then_less_and_less() {
     let of = |work: &[u64]| {
         assess_dimensions(&IhsanInputs { provider_counts: Some(work), ..IhsanInputs::default() })
-            .dimension_score(Dimension::AntiCentralization)
+            .dimension_score(IhsanDimension::AntiCentralization)
     };
     for spread in [&[10, 10][..], &[7, 7, 7], &[85, 15], &[1, 2, 3, 4, 5, 6]] {
         assert_eq!(of(spread), Some(Score::ONE), "{spread:?}");
@@ -286,12 +300,12 @@ proptest! {
         let assessment = assess_dimensions(&IhsanInputs {
             budgets: &budgets,
             signature: Some(signature),
-            provenance: Some(ParentEnvelopeCounts { resolved, total: 10 }),
+            provenance: Some(ProvenanceResolutionCounts { resolved, total: 10 }),
             provider_counts: Some(&work),
             ..IhsanInputs::default()
         });
         let values: Vec<Score> =
-            Dimension::ALL.into_iter().filter_map(|one| assessment.dimension_score(one)).collect();
+            IhsanDimension::ALL.into_iter().filter_map(|one| assessment.dimension_score(one)).collect();
         let mean = assessment.score().unwrap().value();
         let (least, most) = (values.iter().min().unwrap(), values.iter().max().unwrap());
         prop_assert!(least.value() - 1e-12 <= mean && mean <= most.value() + 1e-12);
@@ -304,7 +318,7 @@ proptest! {
     ) {
         let of = |used, signature, resolved| {
             let budgets = [budget(used, allowed)];
-            let provenance = Some(ParentEnvelopeCounts { resolved, total: 10 });
+            let provenance = Some(ProvenanceResolutionCounts { resolved, total: 10 });
             assess_dimensions(&IhsanInputs {
                 budgets: &budgets, signature: Some(signature), provenance, provider_counts: Some(&work),
                 ..IhsanInputs::default()
@@ -322,11 +336,11 @@ proptest! {
         let without = IhsanInputs { budgets: &budgets, ..IhsanInputs::default() };
         let with = IhsanInputs {
             signature: Some(true),
-            provenance: Some(ParentEnvelopeCounts { resolved: parents, total: 10 }),
+            provenance: Some(ProvenanceResolutionCounts { resolved: parents, total: 10 }),
             ..without
         };
         let (before, after) = (assess_dimensions(&without), assess_dimensions(&with));
-        if after.dimension_score(Dimension::Auditability) <= before.score() {
+        if after.dimension_score(IhsanDimension::Auditability) <= before.score() {
             prop_assert!(after.score() <= before.score());
         }
     }
@@ -341,7 +355,7 @@ proptest! {
         let contract: Vec<OutputConstraint> = picks.iter().map(|pick| all[*pick].clone()).collect();
         let of = |contract: &[OutputConstraint]| {
             let facts = IhsanInputs { text: Some(&text), contract, ..IhsanInputs::default() };
-            assess_dimensions(&facts).dimension_score(Dimension::Correctness)
+            assess_dimensions(&facts).dimension_score(IhsanDimension::Correctness)
         };
         for len in 1..contract.len() {
             prop_assert!(of(&contract[..=len]) <= of(&contract[..len]));
@@ -353,7 +367,7 @@ proptest! {
         work[0] += RESPONSES_MIN;
         let of = |work: &[u64]| {
             assess_dimensions(&IhsanInputs { provider_counts: Some(work), ..IhsanInputs::default() })
-                .dimension_score(Dimension::AntiCentralization).unwrap().value()
+                .dimension_score(IhsanDimension::AntiCentralization).unwrap().value()
         };
         let plain = of(&work);
         let scaled: Vec<u64> = work.iter().map(|each| each * 7).collect();

@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 
 use crate::ihsan::contract::{self, ConstraintOutcome};
-use crate::ihsan::{Dimension, IhsanInputs, ParentEnvelopeCounts, ResourceUsageAndLimit};
+use crate::ihsan::{
+    IhsanDimension, IhsanInputs, ProvenanceResolutionCounts, ResourceUsageAndLimit,
+};
 use crate::score::Score;
 
 /// Minimum number of recent responses needed to judge how evenly they are spread over providers. With 20, one response
@@ -38,7 +40,7 @@ pub enum IhsanDimensionEvidence {
         /// Whether the signature is valid.
         is_signed: bool,
         /// Number of parent envelopes that the response cites, and how many of them this node has.
-        provenance: ParentEnvelopeCounts,
+        provenance: ProvenanceResolutionCounts,
     },
     /// Basis of the anti-centralization score: the distribution of recent responses over model providers.
     Distribution {
@@ -110,16 +112,19 @@ pub enum UnscoredDimensionReason {
     TooMany,
 }
 
-type VerifiedScore = Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>;
+type DimensionScoreResult = Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>;
 
-pub(super) fn score_dimension(dimension: Dimension, inputs: &IhsanInputs<'_>) -> VerifiedScore {
+pub(super) fn score_dimension(
+    dimension: IhsanDimension,
+    inputs: &IhsanInputs<'_>,
+) -> DimensionScoreResult {
     match dimension {
-        Dimension::Correctness => score_correctness(inputs),
-        Dimension::Safety => score_safety(inputs),
-        Dimension::Efficiency => score_efficiency(inputs),
-        Dimension::Auditability => score_auditability(inputs),
-        Dimension::AntiCentralization => score_provider_load_balance(inputs),
-        Dimension::UserBenefit | Dimension::Robustness | Dimension::AdlFairness => {
+        IhsanDimension::Correctness => score_correctness(inputs),
+        IhsanDimension::Safety => score_safety(inputs),
+        IhsanDimension::Efficiency => score_efficiency(inputs),
+        IhsanDimension::Auditability => score_auditability(inputs),
+        IhsanDimension::AntiCentralization => score_provider_load_balance(inputs),
+        IhsanDimension::UserBenefit | IhsanDimension::Robustness | IhsanDimension::AdlFairness => {
             Err(UnscoredDimensionReason::NoVerifier)
         }
     }
@@ -127,7 +132,7 @@ pub(super) fn score_dimension(dimension: Dimension, inputs: &IhsanInputs<'_>) ->
 
 /// Scores 1 if the response satisfies all its declared constraints and 0 otherwise, so that easy ones cannot compensate
 /// for a hard one.
-fn score_correctness(inputs: &IhsanInputs<'_>) -> VerifiedScore {
+fn score_correctness(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     if inputs.contract.is_empty() {
         return Err(UnscoredDimensionReason::NoFacts("contract"));
     }
@@ -153,13 +158,13 @@ fn score_correctness(inputs: &IhsanInputs<'_>) -> VerifiedScore {
     }
 }
 
-fn score_safety(inputs: &IhsanInputs<'_>) -> VerifiedScore {
+fn score_safety(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     let harm = inputs.harm.ok_or(UnscoredDimensionReason::NoFacts("harm"))?.overall_score();
     Ok((clamp_to_score(1.0 - harm.value()), IhsanDimensionEvidence::Harm(harm)))
 }
 
 /// Scores resource usage: 1 within budget and `allowed / used` beyond it. The lowest score over all budgets counts.
-fn score_efficiency(inputs: &IhsanInputs<'_>) -> VerifiedScore {
+fn score_efficiency(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     let values =
         inputs.budgets.iter().map(|budget| (capped_ratio(budget.allowed, budget.used), budget));
     let worst = values.min_by_key(|(value, _)| *value);
@@ -168,7 +173,7 @@ fn score_efficiency(inputs: &IhsanInputs<'_>) -> VerifiedScore {
 }
 
 /// Scores traceability: the fraction of cited parent envelopes that this node has, or 0 if the signature is invalid.
-fn score_auditability(inputs: &IhsanInputs<'_>) -> VerifiedScore {
+fn score_auditability(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     let is_signed = inputs.signature.ok_or(UnscoredDimensionReason::NoFacts("signature"))?;
     let provenance = inputs.provenance.ok_or(UnscoredDimensionReason::NoFacts("provenance"))?;
     if provenance.resolved > provenance.total {
@@ -181,7 +186,7 @@ fn score_auditability(inputs: &IhsanInputs<'_>) -> VerifiedScore {
 
 /// Scores how evenly responses are spread over providers: 1 up to a Gini coefficient of `GINI_MAX`, falling linearly to
 /// 0 when one provider serves them all.
-fn score_provider_load_balance(inputs: &IhsanInputs<'_>) -> VerifiedScore {
+fn score_provider_load_balance(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     let work = inputs.provider_counts.ok_or(UnscoredDimensionReason::NoFacts("work"))?;
     if work.len() > PROVIDERS_MAX {
         return Err(UnscoredDimensionReason::TooMany);

@@ -118,7 +118,7 @@ impl SentenceSplitter {
 ///
 /// A lower-case start is always treated as following a period, so that a sentence's score does not depend on its
 /// position.
-pub fn sentence_start_class(word: &Word<'_>) -> u8 {
+pub fn class_before_sentence_start(word: &Word<'_>) -> u8 {
     match word.kind == WordKind::Natural && !word.is_capital {
         true => STOP,
         false => START,

@@ -32,12 +32,12 @@ pub(super) enum GroundingWordClass {
 
 /// Index of the words and nearby word pairs of the source texts, for checking whether they support a sentence.
 #[derive(Debug)]
-pub(super) struct SourceIndex {
+pub(super) struct GroundingSourceIndex {
     words: FixedCapacityHashSet,
     pairs: FixedCapacityHashSet,
 }
 
-impl SourceIndex {
+impl GroundingSourceIndex {
     pub(super) fn from_sources(sources: &[&str]) -> Self {
         let bytes = sources.iter().map(|source| source.len()).sum::<usize>();
         let words = (bytes / 4).clamp(16, WORDS_MAX);

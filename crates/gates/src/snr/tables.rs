@@ -91,7 +91,7 @@ pub(super) const fn is_function_word_class(class: u8) -> bool {
 }
 
 /// Log-likelihood ratio against chance that class `second` follows `first`, in sixteenths of a bit.
-pub(super) fn bigram_weight(first: u8, second: u8) -> i8 {
+pub(super) fn class_bigram_log_likelihood_ratio(first: u8, second: u8) -> i8 {
     BYTES[PAIRS + first as usize * CLASSES + second as usize] as i8
 }
 
@@ -109,7 +109,7 @@ pub(super) fn letter_trigram_surprisal(letters: &[u8]) -> (u32, u32) {
 }
 
 /// Whether the word is a function word of a language other than English.
-pub(super) fn is_foreign_function_word(hash: u64) -> bool {
+pub(super) fn is_non_english_function_word(hash: u64) -> bool {
     let hash = (hash >> 32) as u32;
     let (mut low, mut high) = (0, FOREIGN_MAX);
     while low < high {

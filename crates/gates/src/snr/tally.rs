@@ -2,11 +2,13 @@
 //! repetition, so repeating good text cannot raise the score.
 
 use super::classes::{
-    CAPITAL, END, SentenceSplitter, is_capitalized_mid_sentence, is_trailing_punctuation,
-    punctuation_class, sentence_start_class,
+    CAPITAL, END, SentenceSplitter, class_before_sentence_start, is_capitalized_mid_sentence,
+    is_trailing_punctuation, punctuation_class,
 };
 use super::diversity::LexicalDiversityWindow;
-use super::grounding::{FixedCapacityHashSet, SourceIndex, StemmedWord, stem_and_classify};
+use super::grounding::{
+    FixedCapacityHashSet, GroundingSourceIndex, StemmedWord, stem_and_classify,
+};
 use super::noise::{NgramRepeatDetector, SPAN_WORDS};
 use super::words::{CharCounts, Punctuation, TextToken, Word, WordKind, mix_hash_bits, tokenize};
 use super::{SnrFeatures, round_to_4_decimals, tables};
@@ -61,7 +63,7 @@ pub(super) struct TextStats {
 }
 
 impl TextStats {
-    pub(super) fn from_text(text: &str, index: Option<&SourceIndex>) -> Self {
+    pub(super) fn from_text(text: &str, index: Option<&GroundingSourceIndex>) -> Self {
         let mut counter = TextStatsBuilder {
             tally: Self {
                 counts: CharCounts::default(),
@@ -157,7 +159,7 @@ fn capped_ratio(part: usize, whole: usize) -> f64 {
 /// Accumulates a text's words and punctuation into its statistics, sentence by sentence.
 struct TextStatsBuilder<'a> {
     tally: TextStats,
-    index: Option<&'a SourceIndex>,
+    index: Option<&'a GroundingSourceIndex>,
     splitter: SentenceSplitter,
     /// Word counts and language model scores of the sentence being read.
     sentence: SentenceStats,
@@ -190,7 +192,7 @@ impl TextStatsBuilder<'_> {
     fn push_word(&mut self, word: &Word<'_>) {
         let (class, _) = tables::lookup_word_class(word);
         if self.sentence.words == 0 {
-            self.last = sentence_start_class(word);
+            self.last = class_before_sentence_start(word);
         }
         if is_capitalized_mid_sentence(word, self.sentence.words == 0) {
             self.push_word_class(CAPITAL);
@@ -213,7 +215,8 @@ impl TextStatsBuilder<'_> {
             sums.natural += 1;
             let is_function = tables::is_function_word_class(class);
             sums.function += usize::from(is_function);
-            sums.others += usize::from(!is_function && tables::is_foreign_function_word(word.hash));
+            sums.others +=
+                usize::from(!is_function && tables::is_non_english_function_word(word.hash));
             // Skip short all-caps words: acronyms do not follow English spelling.
             if !word.is_upper || word.letters.len() > 6 {
                 let (cost, letters) = tables::letter_trigram_surprisal(word.letters);
@@ -226,7 +229,8 @@ impl TextStatsBuilder<'_> {
     fn push_word_class(&mut self, class: u8) {
         // Punctuation attached to the preceding word carries no word order information.
         if !is_trailing_punctuation(class) {
-            self.sentence.order += i64::from(tables::bigram_weight(self.last, class));
+            self.sentence.order +=
+                i64::from(tables::class_bigram_log_likelihood_ratio(self.last, class));
             self.sentence.pairs += 1;
         }
         self.last = class;

@@ -335,7 +335,7 @@ const SOURCE: &str = "The log keeps every record for 30 days. A record that was 
 #[test]
 fn evidence_is_canonical_json() {
     for text in paragraphs() {
-        let evidence = measure_snr(text, &[SOURCE, text]).unwrap().evidence();
+        let evidence = measure_snr(text, &[SOURCE, text]).unwrap().to_evidence_json();
         let written = evidence.to_string();
         assert_eq!(serde_json_canonicalizer::to_string(&evidence).unwrap(), written);
         assert!(written.len() < 512, "{written}");
@@ -360,7 +360,7 @@ fn golden_values_are_the_same_everywhere() {
         let measured = measure_snr(&text, &[first]).unwrap();
         let alone = snr(&text).unwrap();
         let scores = (alone.score.value(), measured.score.value());
-        let _ = writeln!(all, "{} {} {}", scores.0, scores.1, measured.evidence());
+        let _ = writeln!(all, "{} {} {}", scores.0, scores.1, measured.to_evidence_json());
     }
     assert_eq!(all, include_str!("golden.txt"));
 }

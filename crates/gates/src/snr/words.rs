@@ -275,15 +275,15 @@ impl WordTokenizer<'_> {
         } else if shape.letters == 0 {
             let kind = if shape.foreign > 0 { WordKind::Code } else { WordKind::Number };
             self.emit_word(start, kind, mix_hash_bits(hash(&self.run[start..end])), 0..0);
-        } else if shape.is_code() && !is_abbreviation(&self.run[start..end]) {
+        } else if shape.looks_like_source_code() && !is_abbreviation(&self.run[start..end]) {
             self.emit_word(start, WordKind::Code, mix_hash_bits(hash(&self.run[start..end])), 0..0);
         } else {
-            self.emit_natural_words(start, end);
+            self.split_and_emit_prose_words(start, end);
         }
     }
 
     /// Emits words joined by hyphens or slashes, or an abbreviation such as `e.g.`.
-    fn emit_natural_words(&mut self, start: usize, end: usize) {
+    fn split_and_emit_prose_words(&mut self, start: usize, end: usize) {
         let is_short_form = is_abbreviation(&self.run[start..end]);
         // Compact the letters in place to drop apostrophes.
         let (mut from, mut to, mut hash) = (start, start, SEED);
@@ -377,7 +377,7 @@ impl TokenCharStats {
         shape
     }
 
-    fn is_code(&self) -> bool {
+    fn looks_like_source_code(&self) -> bool {
         self.digits > 0 || self.signs > 0 || self.humps > 0 || self.letters > WORD_MAX
     }
 
@@ -442,6 +442,6 @@ pub const fn mix_hash_bits(hash: u64) -> u64 {
 }
 
 /// Hashes a lower-case word in the same way as [`Word::hash`].
-pub fn hash_of(word: &str) -> u64 {
+pub fn hash_lowercase_word(word: &str) -> u64 {
     mix_hash_bits(word.bytes().filter(u8::is_ascii_lowercase).fold(SEED, fnv1a_step))
 }

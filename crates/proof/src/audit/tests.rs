@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::*;
 
 fn call(number: u64) -> AuditEvent {
-    AuditEvent::Call(AuditedCall {
+    AuditEvent::Call(AuditedApiCall {
         request_id: format!("id-{number}"),
         method: "POST".to_owned(),
         route: "/api/v1/identity/sign".to_owned(),
@@ -19,7 +19,8 @@ fn call(number: u64) -> AuditEvent {
 /// `count` records as lines, and the head after them.
 fn chain(count: u64) -> (Vec<Vec<u8>>, AuditChainHead) {
     let mut head = AuditChainHead::START;
-    let lines = (1..=count).map(|number| head.append(&call(number), 1000)).collect();
+    let lines =
+        (1..=count).map(|number| head.advance_and_encode_record(&call(number), 1000)).collect();
     (lines, head)
 }
 
@@ -44,7 +45,7 @@ fn broken_at(end: AuditChainIntegrity) -> u64 {
 #[test]
 fn what_was_appended_is_read() {
     let (mut lines, mut head) = chain(3);
-    lines.push(head.append(&AuditEvent::Truncated { bytes: 7 }, -5));
+    lines.push(head.advance_and_encode_record(&AuditEvent::Truncated { bytes: 7 }, -5));
     let (end, read_head, records) = read(&lines, head);
     assert_eq!((end, read_head, records.len()), (AuditChainIntegrity::Complete, head, 4));
     assert_eq!(records[1].event, call(2));
@@ -105,12 +106,12 @@ fn records_in_another_order_are_found() {
 fn a_record_that_was_written_anew_does_not_fit_those_after_it() {
     let (mut lines, head) = chain(4);
     let mut forged = AuditChainHead::START;
-    forged.append(&call(1), 1000);
-    lines[1] = forged.append(&call(99), 1000);
+    forged.advance_and_encode_record(&call(1), 1000);
+    lines[1] = forged.advance_and_encode_record(&call(99), 1000);
     assert_eq!(read(&lines, head).0, broken(3, &lines, AuditChainError::BrokenLink));
     // A fully rewritten suffix does not match the anchor either.
-    lines[2] = forged.append(&call(3), 1000);
-    lines[3] = forged.append(&call(4), 1000);
+    lines[2] = forged.advance_and_encode_record(&call(3), 1000);
+    lines[3] = forged.advance_and_encode_record(&call(4), 1000);
     assert_eq!(read(&lines, head).0, broken(4, &lines, AuditChainError::AnchorMismatch));
 }
 
@@ -207,7 +208,7 @@ proptest! {
     fn whatever_a_record_says_is_read_as_it_was_said(
         text in ".{0,60}", at_ms in -1_000_000_000_000_i64..4_000_000_000_000, bytes in 0..1_u64 << 50
     ) {
-        let event = AuditEvent::Call(AuditedCall {
+        let event = AuditEvent::Call(AuditedApiCall {
             request_id: text.clone(),
             method: text.clone(),
             route: text.clone(),
@@ -215,8 +216,8 @@ proptest! {
             address: text,
         });
         let mut written = AuditChainHead::START;
-        let mut lines = written.append(&event, at_ms);
-        lines.extend(written.append(&AuditEvent::Truncated { bytes }, at_ms));
+        let mut lines = written.advance_and_encode_record(&event, at_ms);
+        lines.extend(written.advance_and_encode_record(&AuditEvent::Truncated { bytes }, at_ms));
         let (mut head, mut records) = (AuditChainHead::START, Vec::new());
         let end = read_and_verify_records(&mut &lines[..], &mut head, written, &mut |record| {
             records.push(record);

@@ -117,7 +117,7 @@ pub enum ErasureSelection {
 
 /// Retention policy of the envelope log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LogRetention {
+pub struct EnvelopeRetentionPolicy {
     /// Maximum envelope age in milliseconds; `None` for no limit.
     pub age_ms_max: Option<i64>,
     /// Maximum total size of envelopes in bytes; `None` for no limit.

@@ -39,7 +39,7 @@ const MIXED_FORMATS: &str =
 
 /// Unsigned statements around one envelope.
 #[derive(Debug, Default)]
-pub(super) struct ResponseClaims {
+pub(super) struct UnsignedResponseFields {
     /// Values under the names that they have in the envelope or its payload.
     fields: Map<String, Value>,
     /// Tool calls, as [`normalize_tool_call`] returns them; `None` if the response does not show them.
@@ -61,48 +61,53 @@ pub(super) struct ResponseClaims {
 
 /// An envelope with the statements around it.
 #[derive(Debug)]
-pub(super) struct WrappedEnvelope {
+pub(super) struct EnvelopeWithUnsignedFields {
     pub(super) envelope: Map<String, Value>,
     /// `None` for a bare envelope.
-    pub(super) claims: Option<ResponseClaims>,
+    pub(super) claims: Option<UnsignedResponseFields>,
 }
 
 /// Splits a document into its envelopes: one, or one per choice of an OpenAI completion.
-pub(super) fn split_document(
+pub(super) fn extract_document_envelopes(
     mut fields: Map<String, Value>,
-) -> Result<Vec<WrappedEnvelope>, String> {
+) -> Result<Vec<EnvelopeWithUnsignedFields>, String> {
     match fields.remove("envelope") {
         Some(Value::Object(envelope)) => {
             let mut take = |name: &str| fields.remove(name).filter(|it| !it.is_null());
-            let claims = ResponseClaims {
+            let claims = UnsignedResponseFields {
                 question: take("question"),
-                salt: take_optional(take("salt"), "salt")?,
-                reasoning: take_optional(take("reasoning"), "reasoning")?.unwrap_or_default(),
-                log_proof: take_optional(take("log_proof"), "log_proof")?,
-                key_rotations: take_optional(take("key_rotations"), "key_rotations")?
+                salt: deserialize_optional_field(take("salt"), "salt")?,
+                reasoning: deserialize_optional_field(take("reasoning"), "reasoning")?
+                    .unwrap_or_default(),
+                log_proof: deserialize_optional_field(take("log_proof"), "log_proof")?,
+                key_rotations: deserialize_optional_field(take("key_rotations"), "key_rotations")?
                     .unwrap_or_default(),
                 fields,
-                ..ResponseClaims::default()
+                ..UnsignedResponseFields::default()
             };
             if claims.key_rotations.len() > KEY_ROTATIONS_MAX {
                 return Err(format!("key_rotations has more than {KEY_ROTATIONS_MAX} records"));
             }
-            Ok(vec![WrappedEnvelope { envelope, claims: Some(claims) }])
+            Ok(vec![EnvelopeWithUnsignedFields { envelope, claims: Some(claims) }])
         }
         Some(_) => Err("envelope is not a JSON object".to_owned()),
-        None if fields.get("bizra").is_some_and(Value::is_object) => split_response(&fields.into()),
-        None => Ok(vec![WrappedEnvelope { envelope: fields, claims: None }]),
+        None if fields.get("bizra").is_some_and(Value::is_object) => {
+            extract_api_response_envelopes(&fields.into())
+        }
+        None => Ok(vec![EnvelopeWithUnsignedFields { envelope: fields, claims: None }]),
     }
 }
 
-fn take_optional<T: for<'de> Deserialize<'de>>(
+fn deserialize_optional_field<T: for<'de> Deserialize<'de>>(
     value: Option<Value>,
     name: &str,
 ) -> Result<Option<T>, String> {
     value.map(|it| T::deserialize(it).map_err(|_| format!("{name} is malformed"))).transpose()
 }
 
-fn split_response(response: &Value) -> Result<Vec<WrappedEnvelope>, String> {
+fn extract_api_response_envelopes(
+    response: &Value,
+) -> Result<Vec<EnvelopeWithUnsignedFields>, String> {
     let choices = response["choices"].as_array().map_or(&[][..], Vec::as_slice);
     let count = |object: &Value, names: &[&str]| {
         names.iter().filter(|name| !object[**name].is_null()).count()
@@ -121,8 +126,8 @@ fn split_response(response: &Value) -> Result<Vec<WrappedEnvelope>, String> {
         let envelope =
             proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
         let mut claims = match response["choices"].is_null() {
-            false => choice_claims(choices.get(index).unwrap_or(&Value::Null)),
-            true => message_claims(response),
+            false => read_openai_choice_fields(choices.get(index).unwrap_or(&Value::Null)),
+            true => read_single_message_fields(response),
         };
         let mut claim = |name: &str, value: &Value| {
             claims.fields.extend((!value.is_null()).then(|| (name.to_owned(), value.clone())));
@@ -155,8 +160,8 @@ fn split_response(response: &Value) -> Result<Vec<WrappedEnvelope>, String> {
         });
         let created = response.get("created").unwrap_or(&response["created_at"]);
         claims.created_s = created.as_f64().or_else(|| unix_seconds(created));
-        claims.salt = take_optional(proof.get("salt").cloned(), "bizra.salt")?;
-        all.push(WrappedEnvelope { envelope: envelope.clone(), claims: Some(claims) });
+        claims.salt = deserialize_optional_field(proof.get("salt").cloned(), "bizra.salt")?;
+        all.push(EnvelopeWithUnsignedFields { envelope: envelope.clone(), claims: Some(claims) });
     }
     Ok(all)
 }
@@ -188,24 +193,24 @@ fn token_counts(response: &Value, choices: &[Value]) -> (Option<f64>, Option<f64
     (prompt.map(|it| it + cached), completion.map(|it| it - others))
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn join_field<'v>(parts: impl Iterator<Item = &'v Value>, name: &str) -> String {
+fn concat_string_field<'v>(parts: impl Iterator<Item = &'v Value>, name: &str) -> String {
     parts.filter_map(|it| it[name].as_str()).collect()
 }
 
-fn function_calls(calls: &Value) -> Vec<Value> {
-    let functions = items(calls).map(|call| &call["function"]);
+fn normalize_openai_tool_calls(calls: &Value) -> Vec<Value> {
+    let functions = json_array_items(calls).map(|call| &call["function"]);
     functions.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"])).collect()
 }
 
 /// Reads one choice of an OpenAI completion. The last chunk of a stream has the envelope, but no text.
-fn choice_claims(choice: &Value) -> ResponseClaims {
-    let claims = ResponseClaims {
+fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
+    let claims = UnsignedResponseFields {
         finish_reason: choice["finish_reason"].clone(),
-        ..ResponseClaims::default()
+        ..UnsignedResponseFields::default()
     };
     if choice["delta"]
         .as_object()
@@ -214,31 +219,35 @@ fn choice_claims(choice: &Value) -> ResponseClaims {
         return claims;
     }
     let message = choice.get("message").unwrap_or(&choice["delta"]);
-    let calls = function_calls(&message["tool_calls"]);
+    let calls = normalize_openai_tool_calls(&message["tool_calls"]);
     let text = match choice.get("text").filter(|it| !it.is_null()).unwrap_or(&message["content"]) {
         // A node never sends a refusal as a message.
         _ if !message["refusal"].is_null() => Value::Null,
         Value::Null if !calls.is_empty() => "".into(),
         text => text.clone(),
     };
-    ResponseClaims {
+    UnsignedResponseFields {
         fields: Map::from_iter([("text".to_owned(), text)]),
         calls: Some(calls),
-        reasoning: join_field([message].into_iter(), "reasoning_content"),
+        reasoning: concat_string_field([message].into_iter(), "reasoning_content"),
         may_echo: choice.get("text").is_some(),
         ..claims
     }
 }
 
 /// Reads a response of the Responses, Anthropic, infill or Ollama API.
-fn message_claims(response: &Value) -> ResponseClaims {
+fn read_single_message_fields(response: &Value) -> UnsignedResponseFields {
     let of_type = |list: &'static str, kind: &'static str| {
-        items(&response[list]).filter(move |it| it["type"] == kind)
+        json_array_items(&response[list]).filter(move |it| it["type"] == kind)
     };
     let (text, calls, reasoning, finish_reason) = if !response["output"].is_null() {
-        let texts =
-            |kind| join_field(of_type("output", kind).flat_map(|it| items(&it["content"])), "text");
-        let calls = items(&response["output"]).filter_map(|item| {
+        let texts = |kind| {
+            concat_string_field(
+                of_type("output", kind).flat_map(|it| json_array_items(&it["content"])),
+                "text",
+            )
+        };
+        let calls = json_array_items(&response["output"]).filter_map(|item| {
             let name = match (item["namespace"].as_str(), item["name"].as_str()) {
                 (Some(namespace), Some(name)) => format!("{namespace}__{name}").into(),
                 _ => item["name"].clone(),
@@ -260,28 +269,28 @@ fn message_claims(response: &Value) -> ResponseClaims {
     } else if response["content"].is_array() {
         let calls = of_type("content", "tool_use")
             .map(|it| normalize_tool_call(it["name"].clone(), &it["input"]));
-        let text = join_field(of_type("content", "text"), "text");
-        let reasoning = join_field(of_type("content", "thinking"), "thinking");
+        let text = concat_string_field(of_type("content", "text"), "text");
+        let reasoning = concat_string_field(of_type("content", "thinking"), "thinking");
         (Some(text.into()), Some(calls.collect()), reasoning, &response["stop_reason"])
     } else {
         let message = &response["message"];
         let text = [&response["response"], &response["content"], &message["content"]]
             .into_iter()
             .find(|it| !it.is_null());
-        let calls =
-            (text.is_some() || !message.is_null()).then(|| function_calls(&message["tool_calls"]));
-        let reasoning = join_field([response, message].into_iter(), "thinking");
+        let calls = (text.is_some() || !message.is_null())
+            .then(|| normalize_openai_tool_calls(&message["tool_calls"]));
+        let reasoning = concat_string_field([response, message].into_iter(), "thinking");
         // The last line of a stream looks like a complete response without text.
         let text = text.filter(|text| **text != "").cloned();
         (text, calls, reasoning, response.get("done_reason").unwrap_or(&response["stop_type"]))
     };
     let fields = text.map(|text| ("text".to_owned(), text)).into_iter().collect();
-    ResponseClaims {
+    UnsignedResponseFields {
         fields,
         calls,
         reasoning,
         finish_reason: finish_reason.clone(),
-        ..ResponseClaims::default()
+        ..UnsignedResponseFields::default()
     }
 }
 
@@ -306,13 +315,13 @@ fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
 }
 
 /// Compares canonically, since 1.0 equals 1.
-fn is_same(one: &Value, other: &Value) -> bool {
+fn is_canonically_equal(one: &Value, other: &Value) -> bool {
     to_canonical_bytes(one) == to_canonical_bytes(other)
 }
 
-impl ResponseClaims {
+impl UnsignedResponseFields {
     /// Checks everything but the question against the verified `envelope`.
-    pub(super) fn check_answer(&self, envelope: &Value) -> Result<(), String> {
+    pub(super) fn check_answer_matches_envelope(&self, envelope: &Value) -> Result<(), String> {
         let payload = &envelope["payload"];
         let differs = |what: &str| {
             Err(format!("{what:?} in the response differs from the signed value in the envelope"))
@@ -327,7 +336,8 @@ impl ResponseClaims {
             let name = if name == "output_text" { "text" } else { name };
             let is_signed = match envelope.get(name).or_else(|| payload.get(name)) {
                 Some(signed) => {
-                    is_same(signed, value) || name == "text" && self.is_echo(value, payload)
+                    is_canonically_equal(signed, value)
+                        || name == "text" && self.is_echoed_prompt_plus_answer(value, payload)
                 }
                 None => {
                     !(OPTIONAL_FIELDS.contains(&name)
@@ -340,9 +350,12 @@ impl ResponseClaims {
                 return differs(&name.chars().take(32).collect::<String>());
             }
         }
-        let signed_calls = items(&payload["tool_calls"])
+        let signed_calls = json_array_items(&payload["tool_calls"])
             .map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"]));
-        if self.calls.as_ref().is_some_and(|calls| !is_same(&json!(calls), &signed_calls.collect()))
+        if self
+            .calls
+            .as_ref()
+            .is_some_and(|calls| !is_canonically_equal(&json!(calls), &signed_calls.collect()))
         {
             return Err("the response's tool calls differ from the signed ones".to_owned());
         }
@@ -368,7 +381,7 @@ impl ResponseClaims {
     }
 
     /// Whether `text` is the signed prompt followed by the signed text.
-    fn is_echo(&self, text: &Value, payload: &Value) -> bool {
+    fn is_echoed_prompt_plus_answer(&self, text: &Value, payload: &Value) -> bool {
         let prompt = text
             .as_str()
             .zip(payload["text"].as_str())
@@ -380,7 +393,10 @@ impl ResponseClaims {
     }
 
     /// Checks the question, if there is one, against the verified `envelope`, and returns it.
-    pub(super) fn check_question(&self, envelope: &Value) -> Result<Option<Question>, String> {
+    pub(super) fn check_question_matches_envelope(
+        &self,
+        envelope: &Value,
+    ) -> Result<Option<Question>, String> {
         let Some(question) = &self.question else { return Ok(None) };
         let question = Question::deserialize(question)
             .map_err(|error| format!("invalid question: {error:.200}"))?;

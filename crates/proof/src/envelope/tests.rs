@@ -17,7 +17,7 @@ pub(crate) fn draft(payload: Value) -> EnvelopeDraft {
         timestamp_ms: NOW_MS,
         ttl_s: 60,
         audience: None,
-        provenance: vec![ParentRef { id: EnvelopeId([1; 16]), content_hash: [2; 32] }],
+        provenance: vec![ParentEnvelopeRef { id: EnvelopeId([1; 16]), content_hash: [2; 32] }],
         constitution: domain_separated_digest(b"constitution"),
         gates: Some(
             json!({ "profile": "check", "gates": [{ "gate": "Schema", "score": 0.97 }] }).into(),
@@ -106,7 +106,7 @@ fn a_draft_is_known_by_its_content_and_not_by_who_sealed_it() {
     let once = seal(draft(json!([1, 2.0])));
     let other = NodeKey::from_secret(&[9; 32]);
     let unsigned = draft(json!([1, 2])).into_unsigned_envelope(key().public_key()).unwrap();
-    let unsigned = unsigned.with_key(other.public_key()).unwrap();
+    let unsigned = unsigned.with_signer_key(other.public_key()).unwrap();
     let signed = other.sign(SignaturePurpose::Envelope, unsigned.signing_bytes());
     let by_other = unsigned.attach_signature(&signed).unwrap();
     assert!(report(&by_other.to_value()).is_valid(), "{:?}", report(&by_other.to_value()));
@@ -494,7 +494,7 @@ fn exact_floats_seal_and_verify() {
 #[test]
 fn a_draft_outside_the_limits_is_not_sealed() {
     let deep = |levels: usize| (0..levels).fold(json!(1), |value, _| json!([value]));
-    let parent = ParentRef { id: EnvelopeId([1; 16]), content_hash: [2; 32] };
+    let parent = ParentEnvelopeRef { id: EnvelopeId([1; 16]), content_hash: [2; 32] };
     for wrong in [
         EnvelopeDraft { ttl_s: 0, ..draft(json!(1)) },
         EnvelopeDraft { ttl_s: 3601, ..draft(json!(1)) },
@@ -588,7 +588,7 @@ proptest! {
         gates in prop::option::of(("\\PC{0,8}", any::<f32>().prop_filter("finite", |f| f.is_normal()))),
     ) {
         let key = key();
-        let parent = |(id, content_hash)| ParentRef { id: EnvelopeId(id), content_hash };
+        let parent = |(id, content_hash)| ParentEnvelopeRef { id: EnvelopeId(id), content_hash };
         let draft = EnvelopeDraft {
             id: EnvelopeId(id),
             timestamp_ms,

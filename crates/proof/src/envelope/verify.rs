@@ -2,17 +2,17 @@
 
 use serde_json::{Map, Value};
 
-use super::response::{WrappedEnvelope, split_document};
+use super::response::{EnvelopeWithUnsignedFields, extract_document_envelopes};
 use super::{
-    ENVELOPE_BYTES_MAX, EnvelopeId, GATES_BYTES_MAX, PARENTS_MAX, PAYLOAD_BYTES_MAX, ParentRef,
-    TTL_S_MAX, VERSION, parse_timestamp_ms,
+    ENVELOPE_BYTES_MAX, EnvelopeId, GATES_BYTES_MAX, PARENTS_MAX, PAYLOAD_BYTES_MAX,
+    ParentEnvelopeRef, TTL_S_MAX, VERSION, parse_timestamp_ms,
 };
 use crate::bundle::{BUNDLE_BYTES_MAX, Bundle};
 use crate::bytes;
 use crate::digest::{Digest, domain_separated_digest};
 use crate::id::NodeId;
 use crate::identity::{PublicKey, Signature, SignaturePurpose};
-use crate::json::{DEPTH_MAX, parse_nested, to_canonical_bytes};
+use crate::json::{DEPTH_MAX, parse_with_max_depth, to_canonical_bytes};
 use crate::reject::RejectCode;
 
 /// Tolerated clock skew: maximum milliseconds that a timestamp may be ahead of the verifier's clock.
@@ -149,7 +149,7 @@ pub struct VerifiedEnvelope {
     /// Digest of the payload.
     pub content_hash: Digest,
     /// Earlier envelopes that this one claims to derive from; verification does not look them up.
-    pub provenance: Vec<ParentRef>,
+    pub provenance: Vec<ParentEnvelopeRef>,
     /// Hash of the constitution (gate policy file) in force when the envelope was signed.
     pub constitution: Digest,
     /// The signed content; `None` if the envelope was shared without it, with only its hash.
@@ -198,7 +198,7 @@ pub fn verify_and_parse(
     now_ms: i64,
     options: &VerifyOptions,
 ) -> (VerifyReport, Option<VerifiedEnvelope>) {
-    let (report, verified) = verify_choices(bytes, now_ms, options);
+    let (report, verified) = verify_all_document_envelopes(bytes, now_ms, options);
     let take_payload = |(verified, mut bundle): (_, Bundle)| VerifiedEnvelope {
         payload: bundle.envelope.get_mut("payload").map(Value::take),
         ..verified
@@ -207,26 +207,26 @@ pub fn verify_and_parse(
 }
 
 /// As [`verify_and_parse`], and also returns the document's parts as a bundle. Its `log_proof` is not verified here.
-pub fn verify_document(
+pub fn verify_and_extract_bundle(
     bytes: &[u8],
     now_ms: i64,
     options: &VerifyOptions,
 ) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
-    let (report, verified) = verify_choices(bytes, now_ms, options);
+    let (report, verified) = verify_all_document_envelopes(bytes, now_ms, options);
     let copy_payload = |(verified, bundle): (_, Bundle)| {
         (VerifiedEnvelope { payload: bundle.envelope.get("payload").cloned(), ..verified }, bundle)
     };
     (report, verified.map(copy_payload))
 }
 
-fn verify_choices(
+fn verify_all_document_envelopes(
     bytes: &[u8],
     now_ms: i64,
     options: &VerifyOptions,
 ) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
     let mut report = VerifyReport::default();
-    let verified =
-        parse_document(bytes, options.bytes_max, &mut report).and_then(|(first, others)| {
+    let verified = parse_document_envelopes(bytes, options.bytes_max, &mut report).and_then(
+        |(first, others)| {
             let first = run_checks(first, now_ms, options, &mut report)?;
             for (index, other) in (1..).zip(others) {
                 let failed =
@@ -243,7 +243,8 @@ fn verify_choices(
                 }
             }
             Ok(first)
-        });
+        },
+    );
     match verified {
         Ok(verified) => (report, Some(verified)),
         Err(FailedCheck(check, code, error)) => {
@@ -259,7 +260,7 @@ fn verify_choices(
 /// The reject code and message if the input is too large or not a strict JSON object.
 pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
     let mut report = VerifyReport::default();
-    parse_document(bytes, BUNDLE_BYTES_MAX, &mut report)
+    parse_document_envelopes(bytes, BUNDLE_BYTES_MAX, &mut report)
         .map(|(first, _)| Value::Object(first.envelope))
         .map_err(|FailedCheck(_, code, error)| (code, error))
 }
@@ -270,13 +271,12 @@ pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
 /// # Errors
 /// As [`extract_envelope`]; also if the version is unsupported or a field is missing, unknown or malformed.
 pub fn extract_well_formed_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
-    let formed = parse_document(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default()).and_then(
-        |(WrappedEnvelope { envelope, .. }, _)| {
+    let formed = parse_document_envelopes(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default())
+        .and_then(|(EnvelopeWithUnsignedFields { envelope, .. }, _)| {
             check_version(&envelope)?;
             UnverifiedEnvelopeHeader::from_json(&envelope)?;
             Ok(Value::Object(envelope))
-        },
-    );
+        });
     formed.map_err(|FailedCheck(_, code, error)| (code, error))
 }
 
@@ -287,11 +287,14 @@ fn schema_error(check: &'static str, error: impl Into<String>) -> FailedCheck {
 }
 
 /// Returns the first envelope of a document, and those of any further choices.
-fn parse_document(
+fn parse_document_envelopes(
     bytes: &[u8],
     bytes_max: usize,
     report: &mut VerifyReport,
-) -> Result<(WrappedEnvelope, impl Iterator<Item = WrappedEnvelope> + use<>), FailedCheck> {
+) -> Result<
+    (EnvelopeWithUnsignedFields, impl Iterator<Item = EnvelopeWithUnsignedFields> + use<>),
+    FailedCheck,
+> {
     if bytes.len() > bytes_max {
         let error = format!(
             "envelope is too large: {} bytes, at most {bytes_max} are allowed",
@@ -300,19 +303,21 @@ fn parse_document(
         return Err(schema_error("size", error));
     }
     report.record_pass("size", None);
-    let value = parse_nested(bytes, DOCUMENT_DEPTH_MAX)
+    let value = parse_with_max_depth(bytes, DOCUMENT_DEPTH_MAX)
         .map_err(|error| schema_error("parse", error.to_string()))?;
     let Value::Object(fields) = value else {
         return Err(schema_error("parse", "the document to verify is not a JSON object"));
     };
-    let mut all = split_document(fields).map_err(|error| schema_error("parse", error))?.into_iter();
+    let mut all = extract_document_envelopes(fields)
+        .map_err(|error| schema_error("parse", error))?
+        .into_iter();
     let first = all.next().ok_or_else(|| schema_error("parse", "the document has no envelope"))?;
     report.record_pass("parse", None);
     Ok((first, all))
 }
 
 fn run_checks(
-    WrappedEnvelope { mut envelope, claims }: WrappedEnvelope,
+    EnvelopeWithUnsignedFields { mut envelope, claims }: EnvelopeWithUnsignedFields,
     now_ms: i64,
     options: &VerifyOptions,
     report: &mut VerifyReport,
@@ -371,9 +376,10 @@ fn run_checks(
     if let Some(claims) = &claims {
         let mismatch =
             |check| move |error| FailedCheck(check, RejectCode::RejectHashMismatch, error);
-        claims.check_answer(&envelope).map_err(mismatch("answer"))?;
+        claims.check_answer_matches_envelope(&envelope).map_err(mismatch("answer"))?;
         report.record_pass("answer", None);
-        question = claims.check_question(&envelope).map_err(mismatch("question"))?;
+        question =
+            claims.check_question_matches_envelope(&envelope).map_err(mismatch("question"))?;
         if question.is_some() {
             report.record_pass("question", None);
         }
@@ -417,7 +423,7 @@ struct UnverifiedEnvelopeHeader {
     ttl: i64,
     audience: Option<NodeId>,
     content_hash: Digest,
-    provenance: Vec<ParentRef>,
+    provenance: Vec<ParentEnvelopeRef>,
     constitution: Digest,
     signature: Signature,
 }
@@ -481,7 +487,7 @@ fn parse_field<T>(
     value.ok_or_else(|| schema_error("form", format!("{name} is malformed")))
 }
 
-fn parse_parents(provenance: &Value) -> Result<Vec<ParentRef>, FailedCheck> {
+fn parse_parents(provenance: &Value) -> Result<Vec<ParentEnvelopeRef>, FailedCheck> {
     let wrong = || schema_error("form", "provenance is not a list of {id, content_hash}");
     let parents = provenance.as_array().ok_or_else(wrong)?;
     if parents.len() > PARENTS_MAX {
@@ -495,7 +501,7 @@ fn parse_parents(provenance: &Value) -> Result<Vec<ParentRef>, FailedCheck> {
         let fields = parent.as_object().filter(|fields| fields.len() == 2)?;
         let id = EnvelopeId::from_text(fields.get("id")?.as_str()?)?;
         let content_hash = bytes::from_hex(fields.get("content_hash")?.as_str()?).ok()?;
-        Some(ParentRef { id, content_hash })
+        Some(ParentEnvelopeRef { id, content_hash })
     };
     parents.iter().map(|value| parent(value).ok_or_else(wrong)).collect()
 }

@@ -135,7 +135,7 @@ fn keys_that_share_a_place_in_memory_are_told_apart() {
     for other in last.take(200) {
         assert_eq!(PublicKey::from_bytes(&honest).unwrap().as_bytes(), &honest);
         let admitted = PublicKey::from_bytes(&other);
-        assert_eq!(admitted, PublicKey::validate(&other));
+        assert_eq!(admitted, PublicKey::decode_and_validate_point(&other));
         assert_eq!(PublicKey::from_bytes(&other), admitted);
         assert!(admitted.is_err() || admitted.unwrap().as_bytes() == &other);
     }
@@ -158,7 +158,7 @@ fn signing_a_message_is_no_oracle_for_envelopes() {
     let sealed = key.sign(SignaturePurpose::Envelope, header);
     for message in [&tagged[..], header] {
         assert_eq!(
-            key.public_key().verify_message(message, &sealed.signature),
+            key.public_key().verify_prehashed_or_raw_message(message, &sealed.signature),
             Err(VerifyError::Mismatch)
         );
     }
@@ -218,9 +218,9 @@ fn a_secret_is_not_printed() {
 
 #[test]
 fn a_label_is_short_and_printable() {
-    assert!(is_valid_label("x") && is_valid_label(&"\u{20ac}".repeat(64)));
+    assert!(is_valid_identity_label("x") && is_valid_identity_label(&"\u{20ac}".repeat(64)));
     for other in ["", "a\nb", "a\u{7f}", &"x".repeat(65), &"\u{20ac}".repeat(65)] {
-        assert!(!is_valid_label(other), "{other:?}");
+        assert!(!is_valid_identity_label(other), "{other:?}");
     }
 }
 

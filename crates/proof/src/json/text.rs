@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 use serde_json::{Number, Value};
 
 use super::read::{JsonBuilder, JsonReader};
-use super::{DEPTH_MAX, JsonError, parse_nested, write};
+use super::{DEPTH_MAX, JsonError, parse_with_max_depth, write};
 
 /// A serialized JSON value. Cheap to clone, and `serde_json` emits it verbatim. Equality is textual.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ impl JsonText {
     /// Parses the text; returns `null` if it is not I-JSON or is nested deeper than twice [`DEPTH_MAX`].
     pub fn to_value(&self) -> Value {
         // Not `serde_json`'s parser, which treats objects with a reserved key specially.
-        parse_nested(self.as_str().as_bytes(), 2 * DEPTH_MAX).unwrap_or_default()
+        parse_with_max_depth(self.as_str().as_bytes(), 2 * DEPTH_MAX).unwrap_or_default()
     }
 
     /// Appends this value to `out` as canonical JSON (RFC 8785), as part of a document in which it is nested `depth`
@@ -118,9 +118,9 @@ impl CanonicalValue<'_> {
                     .map_err(|problem| JsonError { problem, at: None })?;
             }
             Self::Text(text) => write::write_string(text, out),
-            Self::Array(items) => write::write_list(b"[]", items, out, Self::write)?,
+            Self::Array(items) => write::write_bracketed_list(b"[]", items, out, Self::write)?,
             Self::Object(members) => {
-                write::write_list(b"{}", members, out, |(key, value), out| {
+                write::write_bracketed_list(b"{}", members, out, |(key, value), out| {
                     write::write_key(key, out);
                     value.write(out)
                 })?

@@ -30,7 +30,7 @@ pub(super) fn write_value(
 }
 
 /// Writes comma-separated items between two brackets.
-pub(super) fn write_list<T, E>(
+pub(super) fn write_bracketed_list<T, E>(
     [open, close]: &[u8; 2],
     items: &[T],
     out: &mut Vec<u8>,
@@ -53,7 +53,7 @@ pub(super) fn write_key(key: &str, out: &mut Vec<u8>) {
 }
 
 fn write_array(items: &[Value], depth_left: usize, out: &mut Vec<u8>) -> Result<(), JsonErrorKind> {
-    write_list(b"[]", items, out, |item, out| write_value(item, depth_left, out))
+    write_bracketed_list(b"[]", items, out, |item, out| write_value(item, depth_left, out))
 }
 
 fn write_object(
@@ -63,7 +63,7 @@ fn write_object(
 ) -> Result<(), JsonErrorKind> {
     let mut sorted: Vec<(&String, &Value)> = members.iter().collect();
     sorted.sort_unstable_by(|(left, _), (right, _)| cmp_utf16(left, right));
-    write_list(b"{}", &sorted, out, |(name, member), out| {
+    write_bracketed_list(b"{}", &sorted, out, |(name, member), out| {
         write_key(name, out);
         write_value(member, depth_left, out)
     })

@@ -50,7 +50,7 @@ impl Checkpoint {
 
     /// Combines the checkpoint and a signature over [`Checkpoint::signing_bytes`] into a C2SP signed note.
     pub fn attach_signature(self, signed: &SignatureWithSigner) -> SignedCheckpoint {
-        let key = LogKey { log: self.log, key: signed.public_key };
+        let key = LogVerifierKey { log: self.log, key: signed.public_key };
         let signature = [&key.id()[..], &signed.signature.0].concat();
         let (text, origin) = (self.to_text(), self.origin());
         let note = format!("{text}\n\u{2014} {origin} {}\n", STANDARD.encode(signature));
@@ -108,7 +108,8 @@ impl SignedCheckpoint {
         if note.len() > NOTE_BYTES_MAX || !note.ends_with('\n') {
             return Err(NoteError::Malformed);
         }
-        let (origin, id) = (checkpoint.origin(), LogKey { log: checkpoint.log, key: *key }.id());
+        let (origin, id) =
+            (checkpoint.origin(), LogVerifierKey { log: checkpoint.log, key: *key }.id());
         let signature = signatures.lines().find_map(|line| {
             let (name, signature) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
             let signature = STANDARD.decode(signature).ok().filter(|_| name == origin)?;
@@ -124,14 +125,14 @@ impl SignedCheckpoint {
 /// Id and public key of a transparency log, for verifying its checkpoints. Displays in the signed-note format
 /// `name+id+key`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogKey {
+pub struct LogVerifierKey {
     /// Log id.
     pub log: [u8; 16],
     /// Public key of the node that signs the log's checkpoints.
     pub key: PublicKey,
 }
 
-impl LogKey {
+impl LogVerifierKey {
     /// Parses a log key in the signed-note format `name+id+key`.
     ///
     /// # Errors
@@ -151,7 +152,7 @@ impl LogKey {
     }
 }
 
-impl fmt::Display for LogKey {
+impl fmt::Display for LogVerifierKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = [&[ED25519], &self.key.as_bytes()[..]].concat();
         let (name, id) = (format_origin_line(&self.log), crate::bytes::to_hex(&self.id()));

@@ -230,7 +230,7 @@ proptest! {
     fn no_bytes_make_a_reader_panic(text in "(c2sp.org/tlog-proof@v1\n)?(index [0-9]{0,3}\n)?\\PC{0,40}\n\n?\\PC{0,40}") {
         let key = *key().public_key();
         let _ = InclusionProof::from_text(&text).map(|proof| proof.verify(&[7; 32], &key));
-        let _ = (SignedCheckpoint::parse_and_verify(&text, &key), LogKey::from_text(&text), Tile::from_path(&text));
+        let _ = (SignedCheckpoint::parse_and_verify(&text, &key), LogVerifierKey::from_text(&text), Tile::from_path(&text));
     }
 }
 
@@ -297,10 +297,10 @@ fn a_key_is_named_as_other_tools_name_it() {
         key[1..].try_into().unwrap()
     });
     assert_eq!(to_hex(&key_id("sum.golang.org", known.unwrap().as_bytes())), "033de0ae");
-    let log_key = LogKey { log: [0xab; 16], key: *key().public_key() };
+    let log_key = LogVerifierKey { log: [0xab; 16], key: *key().public_key() };
     let text = log_key.to_string();
-    assert_eq!(LogKey::from_text(&text), Ok(log_key));
-    assert_eq!(LogKey::from_text(&text.replace("ab+", "ac+")), Err(NoteError::Malformed));
+    assert_eq!(LogVerifierKey::from_text(&text), Ok(log_key));
+    assert_eq!(LogVerifierKey::from_text(&text.replace("ab+", "ac+")), Err(NoteError::Malformed));
 }
 
 #[test]

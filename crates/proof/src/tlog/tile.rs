@@ -29,15 +29,15 @@ impl Tile {
 
     /// Path relative to `tile/`, such as `0/x001/234.p/5`.
     pub fn path(&self) -> String {
-        format!("{}/{}", self.level, self.index_path())
+        format!("{}/{}", self.level, self.encode_index_as_path())
     }
 
     /// Relative URL path of the file with the log entries whose leaf hashes are in this level-0 tile.
-    pub fn entries_path(&self) -> String {
-        format!("entries/{}", self.index_path())
+    pub fn entry_bundle_path(&self) -> String {
+        format!("entries/{}", self.encode_index_as_path())
     }
 
-    fn index_path(&self) -> String {
+    fn encode_index_as_path(&self) -> String {
         let mut place = format!("{:03}", self.index % 1000);
         let mut rest = self.index / 1000;
         while rest > 0 {
@@ -50,7 +50,7 @@ impl Tile {
         place
     }
 
-    /// Parses exactly the output of [`Tile::path`] or [`Tile::entries_path`]. The flag is `true` for the latter.
+    /// Parses exactly the output of [`Tile::path`] or [`Tile::entry_bundle_path`]. The flag is `true` for the latter.
     pub fn from_path(path: &str) -> Option<(Self, bool)> {
         let (level, place) = path.split_once('/')?;
         let (numbers, width) = place.split_once(".p/").unwrap_or((place, "256"));
@@ -62,7 +62,7 @@ impl Tile {
         let is_entries = level == "entries";
         let level = if is_entries { 0 } else { level.parse().ok()? };
         let tile = Self { level, index, width: width.parse().ok()? };
-        let is_written_so = if is_entries { tile.entries_path() } else { tile.path() } == path;
+        let is_written_so = if is_entries { tile.entry_bundle_path() } else { tile.path() } == path;
         let is_tile = level < LEVELS && (1..=TILE_HASHES).contains(&tile.width);
         (is_written_so && is_tile).then_some((tile, is_entries))
     }

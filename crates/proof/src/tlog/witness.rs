@@ -30,7 +30,7 @@ impl Witness {
     }
 
     /// Whether `line` is this witness's valid cosignature on `checkpoint`.
-    pub fn has_signed(&self, checkpoint: &Checkpoint, line: &str) -> bool {
+    pub fn is_valid_cosignature(&self, checkpoint: &Checkpoint, line: &str) -> bool {
         let verify = || {
             let (name, bytes) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
             let bytes = STANDARD.decode(bytes).ok().filter(|_| name == self.name())?;

@@ -5,20 +5,20 @@ use std::time::Duration;
 use bizra_agents::agent::AgentEvent;
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::turn::{
-    AgentCompletion, AgentHost, AgentInvocationEffects, AgentTurnInput, HostFuture,
+    AgentHost, AgentInvocationEffects, AgentInvocationInput, HostFuture, ModelCompletionForAgent,
 };
 
-pub(crate) fn turn(grant: AgentCapabilityGrant, input: &str) -> AgentTurnInput {
+pub(crate) fn turn(grant: AgentCapabilityGrant, input: &str) -> AgentInvocationInput {
     let (before, event) = (AgentInvocationEffects::default(), AgentEvent::Start(input.to_owned()));
-    AgentTurnInput { before, grant, event, now_ms: 0, timeout: Duration::from_secs(600) }
+    AgentInvocationInput { before, grant, event, now_ms: 0, timeout: Duration::from_secs(600) }
 }
 
 pub(crate) struct Echo;
 
 impl AgentHost for Echo {
-    fn generate(&self, text: String, tokens: u64) -> HostFuture<'_, AgentCompletion> {
+    fn generate(&self, text: String, tokens: u64) -> HostFuture<'_, ModelCompletionForAgent> {
         Box::pin(async move {
-            Ok(AgentCompletion { text, tokens: tokens + 1, proof: Default::default() })
+            Ok(ModelCompletionForAgent { text, tokens: tokens + 1, proof: Default::default() })
         })
     }
     fn learn_pattern(&self, _: String) -> HostFuture<'_, ()> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bizra_agents::agent::AgentNextAction;
 use bizra_agents::permit::AgentCapabilityGrant;
-use bizra_agents::turn::{AgentInvocationError, TurnOutcome, check_imports};
+use bizra_agents::turn::{AgentInvocationError, AgentInvocationOutcome, check_imports};
 use bizra_sandbox::{CompiledComponent, TURN_FUEL};
 
 use crate::fixture::{Echo, turn};
@@ -14,7 +14,11 @@ fn code(interface: &str) -> CompiledComponent {
     CompiledComponent::compile(puppet(interface).as_bytes()).unwrap()
 }
 
-async fn run(code: &CompiledComponent, grant: &AgentCapabilityGrant, order: &str) -> TurnOutcome {
+async fn run(
+    code: &CompiledComponent,
+    grant: &AgentCapabilityGrant,
+    order: &str,
+) -> AgentInvocationOutcome {
     code.invoke_agent(turn(grant.clone(), order), Arc::new(Echo)).await
 }
 

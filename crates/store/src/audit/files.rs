@@ -37,7 +37,7 @@ impl AuditFile {
         limits: AuditLogRotationLimits,
         now_ms: fn() -> i64,
     ) -> Result<Self, AuditError> {
-        let anchor = match read_anchor(dir)? {
+        let anchor = match read_audit_chain_anchor(dir)? {
             Some(anchor) => anchor,
             None if has_records(dir)? => {
                 return Err(AuditError::AnchorMissing { path: dir.join(ANCHOR_NAME) });
@@ -72,7 +72,7 @@ impl AuditFile {
                 known: expected_bounds.last.seq,
             });
         }
-        let file = open_private(&path, true).map_err(fail)?;
+        let file = open_owner_only_file(&path, true).map_err(fail)?;
         let mut reader = BufReader::new(file.try_clone().map_err(fail)?);
         let end =
             read_and_verify_records(&mut reader, &mut head, expected_bounds.last, &mut |_| {})
@@ -104,7 +104,7 @@ impl AuditFile {
             });
         }
         let anchor_path = dir.join(ANCHOR_NAME);
-        let anchor_file = open_private(&anchor_path, false)
+        let anchor_file = open_owner_only_file(&anchor_path, false)
             .map_err(|source| AuditError::Io { path: anchor_path, source })?;
         let anchor = AuditChainBounds { first: expected_bounds.first, last: head };
         let mut log = Self {
@@ -121,11 +121,11 @@ impl AuditFile {
             log.file.set_len(bytes).and_then(|()| log.file.sync_all()).map_err(fail)?;
             log.append(&[AuditEvent::Truncated { bytes: length - bytes }])?;
         } else if is_new {
-            log.write_anchor()?;
+            log.write_chain_bounds_file()?;
             log.anchor_file.sync_all().and_then(|()| log.file.sync_all()).map_err(fail)?;
             sync_dir(dir).map_err(fail)?;
         }
-        log.write_anchor()?;
+        log.write_chain_bounds_file()?;
         Ok(log)
     }
 
@@ -134,7 +134,8 @@ impl AuditFile {
         let at_ms = (self.now_ms)();
         let first = self.anchor.last.seq + 1;
         let mut head = self.anchor.last;
-        let lines: Vec<u8> = events.iter().flat_map(|event| head.append(event, at_ms)).collect();
+        let lines: Vec<u8> =
+            events.iter().flat_map(|event| head.advance_and_encode_record(event, at_ms)).collect();
         if self.bytes > 0 && self.bytes + lines.len() as u64 > self.limits.file_bytes_max {
             self.rotate()?;
         }
@@ -147,13 +148,13 @@ impl AuditFile {
         self.file.write_all(&lines).and_then(|()| self.file.sync_data()).map_err(fail)?;
         self.bytes += lines.len() as u64;
         self.anchor.last = head;
-        self.write_anchor()?;
+        self.write_chain_bounds_file()?;
         Ok(first)
     }
 
     /// Writes the anchor file, which records the log's extent, without fsync. It is written after the records, so a
     /// stale anchor is still valid.
-    fn write_anchor(&self) -> Result<(), AuditError> {
+    fn write_chain_bounds_file(&self) -> Result<(), AuditError> {
         self.anchor_file
             .write_all_at(&self.anchor.to_bytes(), 0)
             .map_err(|source| AuditError::Io { path: self.dir.join(ANCHOR_NAME), source })
@@ -164,7 +165,7 @@ impl AuditFile {
         let path = self.dir.join(FILE_NAME);
         let fail = |source| AuditError::Io { path: path.clone(), source };
         fs::rename(&path, self.dir.join(archive_name(self.first_seq))).map_err(fail)?;
-        self.file = open_private(&path, true).map_err(fail)?;
+        self.file = open_owner_only_file(&path, true).map_err(fail)?;
         (self.bytes, self.first_seq) = (0, self.anchor.last.seq + 1);
         sync_dir(&self.dir).map_err(fail)?;
         let archives = list_archives(&self.dir)?;
@@ -175,7 +176,7 @@ impl AuditFile {
             self.anchor.first = self.anchor.last;
         }
         if surplus > 0 {
-            self.write_anchor()?;
+            self.write_chain_bounds_file()?;
             self.anchor_file.sync_all().map_err(fail)?;
             remove_old_archives(&self.dir, self.anchor.first.seq)?;
         }
@@ -265,7 +266,7 @@ fn has_records(dir: &Path) -> Result<bool, AuditError> {
     }
 }
 
-fn read_anchor(dir: &Path) -> Result<Option<AuditChainBounds>, AuditError> {
+fn read_audit_chain_anchor(dir: &Path) -> Result<Option<AuditChainBounds>, AuditError> {
     let path = dir.join(ANCHOR_NAME);
     match fs::read(&path) {
         // A crash came between creating the file and writing it.
@@ -283,7 +284,7 @@ fn read_anchor(dir: &Path) -> Result<Option<AuditChainBounds>, AuditError> {
 }
 
 /// Opens or creates a file with mode 0600, without following a symlink.
-fn open_private(path: &Path, should_append: bool) -> io::Result<File> {
+fn open_owner_only_file(path: &Path, should_append: bool) -> io::Result<File> {
     OpenOptions::new()
         .read(true)
         .write(true)

@@ -12,8 +12,8 @@ use bizra_proof::audit::{
 
 use super::*;
 
-fn call(number: usize) -> AuditedCall {
-    AuditedCall {
+fn call(number: usize) -> AuditedApiCall {
+    AuditedApiCall {
         request_id: format!("id-{number}"),
         method: "POST".to_owned(),
         route: "/r".to_owned(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bizra_os::private_file;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_label};
+use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_identity_label};
 use bizra_proof::{bytes, json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -90,7 +90,7 @@ pub(super) fn read_identity_file(
     if file.version != VERSION {
         return Err(damaged("unknown version"));
     }
-    if file.label.as_deref().is_some_and(|label| !is_valid_label(label)) {
+    if file.label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
         return Err(damaged("invalid label"));
     }
     let is_encrypted = file.protection == ENCRYPTED;

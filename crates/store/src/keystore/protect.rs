@@ -43,7 +43,7 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError::KeyFile`], which distinguishes a wrong passphrase from a corrupt file.
     pub fn unlock(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
-        let mut held = self.lock();
+        let mut held = self.lock_data_key();
         if !self.is_encrypted()? {
             return Ok(());
         }
@@ -60,7 +60,7 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`], also when it is encrypted already.
     pub fn encrypt(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
-        let mut held = self.lock();
+        let mut held = self.lock_data_key();
         if self.is_encrypted()? {
             return Err(KeystoreError::Encrypted { dir: self.dir.clone() });
         }
@@ -76,7 +76,7 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`], also when it is not encrypted or not unlocked.
     pub fn decrypt(&self) -> Result<(), KeystoreError> {
-        let mut held = self.lock();
+        let mut held = self.lock_data_key();
         if !self.is_encrypted()? {
             return Err(KeystoreError::NotEncrypted { dir: self.dir.clone() });
         }
@@ -94,8 +94,8 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`], also if the keystore is not encrypted or not unlocked; the old passphrase then stays valid.
     pub fn change_passphrase(&self, passphrase: &Passphrase) -> Result<(), KeystoreError> {
-        let held = self.lock();
-        match self.encryption_key(held.as_ref())? {
+        let held = self.lock_data_key();
+        match self.require_data_key_if_encrypted(held.as_ref())? {
             Some(key) => self.write_data_key(key, passphrase),
             None => Err(KeystoreError::NotEncrypted { dir: self.dir.clone() }),
         }
@@ -113,7 +113,7 @@ impl Keystore {
         passphrase: impl FnOnce() -> Result<Passphrase, E>,
     ) -> Result<(), E> {
         let copy = Self::new(data_dir);
-        copy.prepare_dir()?;
+        copy.create_dir_and_remove_temp_files()?;
         if self.is_encrypted()? {
             return Ok(self.copy_files(&copy, |name| !private_file::is_temp_file_name(name))?);
         }
@@ -147,7 +147,7 @@ impl Keystore {
     }
 
     /// Returns the data key for reading and writing identities; `None` for a plaintext keystore.
-    pub(super) fn encryption_key<'k>(
+    pub(super) fn require_data_key_if_encrypted<'k>(
         &self,
         key: Option<&'k CipherKey>,
     ) -> Result<Option<&'k CipherKey>, KeystoreError> {

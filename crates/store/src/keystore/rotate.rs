@@ -11,11 +11,12 @@ use std::sync::Arc;
 
 use bizra_os::private_file;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{IdentityInfo, KeyRotationOutcome, is_valid_label};
+use bizra_proof::identity::{IdentityInfo, KeyRotationOutcome, is_valid_identity_label};
 use bizra_proof::rotation::KeyRotation;
 
 use super::{
-    FILE_BYTES_MAX, IDENTITIES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files, new_key,
+    FILE_BYTES_MAX, IDENTITIES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files,
+    generate_node_key,
 };
 
 /// File suffix of a new identity whose key rotation is not yet committed.
@@ -37,17 +38,17 @@ impl Keystore {
         label: Option<String>,
         at_ms: i64,
     ) -> Result<KeyRotationOutcome, KeystoreError> {
-        if label.as_deref().is_some_and(|label| !is_valid_label(label)) {
+        if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
             return Err(KeystoreError::Label);
         }
-        let held = self.lock();
+        let held = self.lock_data_key();
         let key = held.as_ref();
         let identities = self.resolve_active_identity(self.recover_and_read_identities(key)?)?;
         let old = identities.first().ok_or_else(|| self.empty_keystore_error())?;
         if identities.len() >= IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
         }
-        let new = new_key()?;
+        let new = generate_node_key()?;
         let rotation = Arc::new(KeyRotation::sign(&old.key, &new, at_ms)?);
         let label = label.or_else(|| old.info.label.clone());
         let public_key = *new.public_key();
@@ -58,7 +59,7 @@ impl Keystore {
             &pending,
             &new,
             label.as_deref(),
-            self.encryption_key(key)?,
+            self.require_data_key_if_encrypted(key)?,
         )?;
         let record = format!("{}{RECORD}", old.info.node_id);
         let recorded = private_file::write(&self.dir, &record, &rotation.to_bytes()?);

@@ -101,7 +101,7 @@ struct RawKeyFile {
 
 /// Decrypted contents of a key file.
 #[derive(Debug)]
-pub(super) struct OpenedKeyFile {
+pub(super) struct DecryptedKeyFile {
     pub(super) secret: Zeroizing<[u8; 32]>,
     pub(super) label: Option<String>,
     pub(super) public_key: Option<String>,
@@ -144,7 +144,7 @@ pub(super) fn decrypt_key_file(
     kind: KeyFileKind,
     text: &[u8],
     passphrase: &Passphrase,
-) -> Result<OpenedKeyFile, KeyFileError> {
+) -> Result<DecryptedKeyFile, KeyFileError> {
     let mut file = json::parse(text).map_err(|_| KeyFileError::Damaged)?;
     if file.get("type").and_then(Value::as_str) != Some(kind.as_str()) {
         return Err(KeyFileError::Type(kind.as_str()));
@@ -168,7 +168,7 @@ pub(super) fn decrypt_key_file(
     let header = json::to_canonical_bytes(&file).map_err(|_| KeyFileError::Damaged)?;
     let key: CipherKey = form.kdf.derive(passphrase)?;
     let secret = key.open(&nonce, &header, &sealed).ok_or(KeyFileError::Passphrase)?;
-    Ok(OpenedKeyFile { secret, label: form.label, public_key: form.public_key })
+    Ok(DecryptedKeyFile { secret, label: form.label, public_key: form.public_key })
 }
 
 fn checksum(file: &Value) -> Result<String, KeyFileError> {

@@ -65,11 +65,11 @@ fn nobody_else_can_read_what_is_written() {
 fn a_generated_identity_is_kept_and_signs_only_when_activated() {
     let home = home();
     let first = home.store.load_or_generate().unwrap()[0].info.clone();
-    let second = home.store.generate(Some("work".to_owned()), false).unwrap();
+    let second = home.store.generate_identity(Some("work".to_owned()), false).unwrap();
     let all = home.store.identities();
     assert!(!second.is_active);
     assert_eq!((all.len(), all[0].info.node_id), (2, first.node_id));
-    let third = home.store.generate(None, true).unwrap();
+    let third = home.store.generate_identity(None, true).unwrap();
     let all = home.store.identities();
     assert!(third.is_active);
     assert_eq!(all[0].info, third);
@@ -160,7 +160,7 @@ fn the_active_pointer_must_name_an_identity() {
     // Pointer lost in a crash at the first start: the only identity becomes active.
     fs::remove_file(home.path("active")).unwrap();
     assert!(home.store.load_or_generate().unwrap()[0].info.is_active);
-    home.store.generate(None, false).unwrap();
+    home.store.generate_identity(None, false).unwrap();
     fs::remove_file(home.path("active")).unwrap();
     assert!(home.refusal().contains("active"));
 }
@@ -172,7 +172,7 @@ fn a_node_that_lost_its_identity_does_not_become_another() {
     let (file, away) = (home.key_path(&first), home.dir.path().join("backup"));
     fs::rename(&file, &away).unwrap();
     assert!(home.refusal().contains("restore the file from a backup, or remove"));
-    assert!(matches!(home.store.generate(None, true), Err(KeystoreError::Lost { .. })));
+    assert!(matches!(home.store.generate_identity(None, true), Err(KeystoreError::Lost { .. })));
     assert!(matches!(home.store.read_identities(), Err(KeystoreError::Lost { .. })));
     fs::rename(&away, &file).unwrap();
     assert_eq!(home.store.load_or_generate().unwrap()[0].info, first.info);
@@ -197,9 +197,9 @@ fn what_a_crash_left_half_written_is_removed() {
 fn a_full_keystore_makes_no_more() {
     let home = home();
     for _ in 0..IDENTITIES_MAX {
-        home.store.generate(None, false).unwrap();
+        home.store.generate_identity(None, false).unwrap();
     }
-    let full = home.store.generate(None, false);
+    let full = home.store.generate_identity(None, false);
     assert!(matches!(full, Err(KeystoreError::Full { max: IDENTITIES_MAX })), "{full:?}");
     assert_eq!(home.store.load_or_generate().unwrap().len(), IDENTITIES_MAX);
 }
@@ -208,7 +208,7 @@ fn a_full_keystore_makes_no_more() {
 fn a_label_that_is_none_makes_nothing() {
     let home = home();
     for label in ["", "a\nb", &"x".repeat(65)] {
-        let refused = home.store.generate(Some(label.to_owned()), true);
+        let refused = home.store.generate_identity(Some(label.to_owned()), true);
         assert!(matches!(refused, Err(KeystoreError::Label)), "{label:?}");
     }
     assert!(!home.path("").exists());
@@ -221,7 +221,7 @@ fn a_full_disk_or_a_locked_directory_is_an_error_and_loses_nothing() {
     // A directory in the pointer's place: the rename fails.
     fs::remove_file(home.path("active")).unwrap();
     fs::create_dir(home.path("active")).unwrap();
-    assert!(home.store.generate(None, true).is_err());
+    assert!(home.store.generate_identity(None, true).is_err());
     fs::remove_dir(home.path("active")).unwrap();
     write(&home.path(""), "active", first.node_id.to_hex().as_bytes()).unwrap();
     // The generated key is stored, but not active.
@@ -234,7 +234,7 @@ fn many_at_once_all_find_their_identity() {
     let home = home();
     let made: Vec<_> = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8)
-            .map(|_| scope.spawn(|| home.store.generate(None, true).unwrap().node_id))
+            .map(|_| scope.spawn(|| home.store.generate_identity(None, true).unwrap().node_id))
             .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });

@@ -2,7 +2,7 @@
 
 use bizra_domain::passphrase::Passphrase;
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_label};
+use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_identity_label};
 use serde_json::{Map, Value};
 
 use super::sealed::{self, KeyFileError, KeyFileKind};
@@ -16,7 +16,7 @@ impl Keystore {
     /// [`KeystoreError`], also when there is no such identity.
     pub fn export(&self, id: NodeId, passphrase: &Passphrase) -> Result<Vec<u8>, KeystoreError> {
         // Hold the lock throughout to serialize key derivations, which take 64 MiB each.
-        let held = self.lock();
+        let held = self.lock_data_key();
         let identities =
             self.resolve_active_identity(self.recover_and_read_identities(held.as_ref())?)?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
@@ -56,10 +56,10 @@ impl Keystore {
         passphrase: &Passphrase,
         label: Option<String>,
     ) -> Result<IdentityInfo, KeystoreError> {
-        if label.as_deref().is_some_and(|label| !is_valid_label(label)) {
+        if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
             return Err(KeystoreError::Label);
         }
-        let held = self.lock();
+        let held = self.lock_data_key();
         let key = held.as_ref();
         let mut identities = self.recover_and_read_identities(key)?;
         let damaged = || KeystoreError::Import(KeyFileError::Damaged);
@@ -71,7 +71,7 @@ impl Keystore {
             return Err(damaged());
         }
         let label = label.or(opened.label);
-        if label.as_deref().is_some_and(|label| !is_valid_label(label)) {
+        if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
             return Err(damaged());
         }
         let id = public_key.node_id();
@@ -87,7 +87,7 @@ impl Keystore {
             &name,
             &node_key,
             label.as_deref(),
-            self.encryption_key(key)?,
+            self.require_data_key_if_encrypted(key)?,
         )?;
         identities = self.recover_and_read_identities(key)?;
         let all = self.resolve_active_identity(identities)?;

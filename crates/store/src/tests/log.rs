@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bizra_fixtures::{NOW_MS, envelope, seal};
+use bizra_fixtures::{NOW_MS, sample_envelope_draft, seal_with_test_key};
 use bizra_os::clock;
 use bizra_proof::envelope::{EnvelopeDraft, SealedEnvelope};
 use bizra_proof::tlog::envelope_entry_hash;
@@ -21,7 +21,11 @@ pub(super) fn sealed(id: u16, at_ms: i64) -> SealedEnvelope {
     let mut bytes = [0; 16];
     bytes[..2].copy_from_slice(&id.to_be_bytes());
     let timestamp_ms = NOW_MS + at_ms;
-    seal(EnvelopeDraft { id: EnvelopeId(bytes), timestamp_ms, ..envelope(json!({ "n": id })) })
+    seal_with_test_key(EnvelopeDraft {
+        id: EnvelopeId(bytes),
+        timestamp_ms,
+        ..sample_envelope_draft(json!({ "n": id }))
+    })
 }
 
 fn all() -> EnvelopeLogPageQuery {
@@ -75,9 +79,9 @@ async fn the_log_is_listed_newest_first_in_pages() {
         assert_eq!(store.list_envelopes(&nothing), Ok(Vec::new()), "{nothing:?}");
     }
     for head in made {
-        assert_eq!(store.find_envelope_head(head.id), Ok(Some(head)));
+        assert_eq!(store.find_envelope_summary(head.id), Ok(Some(head)));
     }
-    assert_eq!(store.find_envelope_head(EnvelopeId([9; 16])), Ok(None));
+    assert_eq!(store.find_envelope_summary(EnvelopeId([9; 16])), Ok(None));
 }
 
 /// A data directory of version 0.1.0 from before stores had a format, with two answers, a document, a consumed
@@ -104,12 +108,12 @@ async fn a_store_of_the_first_format_is_brought_up_to_date() {
         for (id, json) in &before {
             assert_eq!(store.find_envelope(*id), Ok(Some(json.clone())));
             let sealed = SealedEnvelope::from_trusted_bytes(json).unwrap();
-            assert_eq!(store.find_envelope_head(*id), Ok(Some(sealed.head)));
+            assert_eq!(store.find_envelope_summary(*id), Ok(Some(sealed.head)));
         }
         assert_eq!(store.list_envelopes(&all()).unwrap().len(), 3);
         assert_eq!(store.load_replay_window(9).unwrap().nonces.len(), 1);
         assert_eq!(store.decision_counts().unwrap().height, 1);
-        assert!(store.owner().unwrap().is_some(), "its envelopes say who made them");
+        assert!(store.owner_node_id().unwrap().is_some(), "its envelopes say who made them");
         assert_eq!(store.database_copy_detected_ms(), None);
     }
 }
@@ -170,7 +174,7 @@ async fn a_store_of_a_later_version_is_left_alone() {
 #[tokio::test]
 async fn what_is_too_old_or_too_much_leaves_its_head() {
     let store = Disk::default().open();
-    store.set_retention(LogRetention { age_ms_max: None, bytes_max: Some(20_000) });
+    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: None, bytes_max: Some(20_000) });
     for id in 0..200 {
         append(&store, &sealed(id, i64::from(id))).await;
     }
@@ -181,7 +185,7 @@ async fn what_is_too_old_or_too_much_leaves_its_head() {
     assert!(first > 100 && kept[first..].iter().all(|is_kept| *is_kept), "{first}");
     // The head of a pruned envelope remains, and its id cannot be reused.
     let oldest = sealed(0, 0);
-    assert_eq!(store.find_envelope_head(oldest.head.id), Ok(Some(oldest.head)));
+    assert_eq!(store.find_envelope_summary(oldest.head.id), Ok(Some(oldest.head)));
     assert_eq!(store.list_envelopes(&all()).unwrap().len(), 200);
     assert_eq!(append(&store, &oldest).await, AppendOutcome::Existing(None));
 }
@@ -191,8 +195,10 @@ const DAY_MS: i64 = 86_400_000;
 #[tokio::test]
 async fn a_wrong_clock_neither_empties_the_log_nor_keeps_it() {
     let disk = Disk::default();
-    let (right, month) =
-        (clock::now_ms(), LogRetention { age_ms_max: Some(30 * DAY_MS), bytes_max: None });
+    let (right, month) = (
+        clock::now_ms(),
+        EnvelopeRetentionPolicy { age_ms_max: Some(30 * DAY_MS), bytes_max: None },
+    );
     let (first, wrong, last) = (sealed(1, 0), sealed(2, 0), sealed(3, 0));
     let open = |clock_ms| {
         disk.set_clock(clock_ms);
@@ -307,7 +313,7 @@ proptest! {
                     }
                     Step::AppendOther(id) => {
                         let first = sealed(id, 0);
-                        let other = seal(EnvelopeDraft { id: first.head.id, ..envelope(json!("other")) });
+                        let other = seal_with_test_key(EnvelopeDraft { id: first.head.id, ..sample_envelope_draft(json!("other")) });
                         if logged.contains_key(&first.head.id) {
                             assert!(matches!(append(&store, &other).await, AppendOutcome::Existing(_)));
                         }
@@ -323,7 +329,7 @@ proptest! {
                 }
                 for (id, sealed) in &logged {
                     assert_eq!(store.find_envelope(*id), Ok(Some(sealed.to_bytes())));
-                    assert_eq!(store.find_envelope_head(*id), Ok(Some(sealed.head)));
+                    assert_eq!(store.find_envelope_summary(*id), Ok(Some(sealed.head)));
                 }
                 assert_eq!(store.list_envelopes(&all()).unwrap().len(), logged.len());
             }

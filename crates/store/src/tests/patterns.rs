@@ -6,7 +6,7 @@ use bizra_domain::embedding::EmbedderId;
 use bizra_domain::pattern::table::{PatternTable, PendingPatternWrite};
 use bizra_domain::pattern::{
     Pattern, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternPagination,
-    PatternSource, PatternTags, PatternWithContent,
+    PatternSubmitterName, PatternTags, PatternWithContent,
 };
 
 use super::super::*;
@@ -15,10 +15,10 @@ use super::disk::Disk;
 const ALL: PatternPagination = PatternPagination { limit: 100, after: None };
 
 /// Loads the ledger from the store, with its load summary.
-fn load(store: &Store) -> (PatternTable, PatternLoadStatus) {
+fn load(store: &Store) -> (PatternTable, PatternTablesStatus) {
     let mut ledger = PatternTable::new(PatternLimits::default());
     let loaded = store.load_patterns(|pattern, unit| {
-        ledger.restore(pattern, unit).map_err(|error| error.to_string())
+        ledger.load_persisted_pattern(pattern, unit).map_err(|error| error.to_string())
     });
     let loaded = loaded.unwrap();
     ledger.commit(loaded.revision);
@@ -31,10 +31,10 @@ fn learn(ledger: &mut PatternTable, number: u8, source: &str) -> PatternId {
     let embedder = EmbedderId { name: "test".to_owned(), version: 1, dimension: numbers.len() };
     let position = PatternEmbedding::new(embedder, &numbers).unwrap();
     let tags = PatternTags::new(vec![number.to_string()]).unwrap();
-    let source = PatternSource::new(source).unwrap();
+    let source = PatternSubmitterName::new(source).unwrap();
     let lesson =
         PatternDraft::new(&format!("lesson {number}"), tags, source, Some(position)).unwrap();
-    ledger.learn(&lesson, i64::from(number)).unwrap().pattern.id
+    ledger.insert_or_merge(&lesson, i64::from(number)).unwrap().pattern.id
 }
 
 async fn write(
@@ -57,19 +57,19 @@ fn sorted(ledger: &PatternTable) -> Vec<Arc<Pattern>> {
 async fn what_is_written_is_read_back_and_what_is_forgotten_is_gone() {
     let store = Disk::default().open();
     let (mut ledger, loaded) = load(&store);
-    assert_eq!(loaded, PatternLoadStatus { revision: 0, is_consistent: true });
+    assert_eq!(loaded, PatternTablesStatus { revision: 0, is_consistent: true });
     assert_eq!(store.patterns(&ALL), Ok(Vec::new()));
     assert_eq!(store.find_pattern(PatternId([1; 16])), Ok(None));
     assert_eq!(store.pattern_texts(&[PatternId([1; 16])]), Ok(vec![None]));
     let ids: Vec<_> = (1..=5).map(|number| learn(&mut ledger, number, "a")).collect();
     learn(&mut ledger, 1, "b");
     assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
-    ledger.pin(ids[1], true).unwrap();
+    ledger.set_pinned(ids[1], true).unwrap();
     ledger.forget(ids[3]).unwrap();
     assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
 
     let (again, loaded) = load(&store);
-    assert_eq!(loaded, PatternLoadStatus { revision: 2, is_consistent: true });
+    assert_eq!(loaded, PatternTablesStatus { revision: 2, is_consistent: true });
     assert_eq!(store.pattern_revision(), Ok(2));
     assert_eq!(sorted(&again), sorted(&ledger));
     for pattern in sorted(&ledger) {
@@ -122,7 +122,7 @@ async fn a_batch_is_whole_or_not_at_all_wherever_the_power_is_cut() {
         if turn % 3 == 2 {
             ledger.forget(ids[0]).unwrap();
             ledger.forget(before[0].id).unwrap();
-            ledger.pin(before[1].id, true).unwrap();
+            ledger.set_pinned(before[1].id, true).unwrap();
         }
         disk.record_cuts(true);
         assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
@@ -240,7 +240,7 @@ async fn tables_that_do_not_agree_are_put_right() {
         assert!(!load(&store).1.is_consistent, "{what}");
         assert_eq!(store.repair_patterns().await, Ok(expected), "{what}");
         let (mended, loaded) = load(&store);
-        assert_eq!(loaded, PatternLoadStatus { revision: 2, is_consistent: true }, "{what}");
+        assert_eq!(loaded, PatternTablesStatus { revision: 2, is_consistent: true }, "{what}");
         assert_eq!(mended.snapshot().patterns().count(), left, "{what}");
         assert_eq!(store.patterns(&ALL).unwrap().len(), left, "{what}");
         assert_eq!(store.repair_patterns().await, Ok(PatternRepairCounts::default()), "{what}");
@@ -262,7 +262,7 @@ async fn a_store_of_an_earlier_version_opens() {
     });
     let store = disk.open();
     let (mut ledger, loaded) = load(&store);
-    assert_eq!(loaded, PatternLoadStatus { revision: 1, is_consistent: true });
+    assert_eq!(loaded, PatternTablesStatus { revision: 1, is_consistent: true });
     learn(&mut ledger, 2, "a");
     assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
     assert_eq!(store.repair_patterns().await, Ok(PatternRepairCounts::default()));
@@ -298,7 +298,7 @@ fn a_row_of_each_kind_is_written() {
     // A batch without additions is no growth, so that a full disk does not stop it.
     let mut ledger = PatternTable::new(PatternLimits::default());
     let id = learn(&mut ledger, 1, "a");
-    ledger.pin(id, true).unwrap();
+    ledger.set_pinned(id, true).unwrap();
     ledger.forget(id).unwrap();
     let (rows, _) = ledger.take_pending_writes();
     assert!(PatternWriteBatch::new(&rows, 1).unwrap().adds_patterns);

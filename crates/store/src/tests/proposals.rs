@@ -2,7 +2,7 @@
 
 use bizra_domain::consensus::ConsensusDecisionCounts;
 use bizra_domain::federation::{
-    PatternProposal, ProposalDraft, ProposalLimits, ProposalOutcome, ProposalPageRequest,
+    PatternProposal, ProposalDraft, ProposalOutcome, ProposalPageRequest, ProposalRetentionLimits,
     RecordedProposal,
 };
 use bizra_fixtures::{expired_proposal_record, mark_proposal_committed, sample_proposal_draft};
@@ -22,11 +22,11 @@ fn record(number: u32, source: u8) -> RecordedProposal {
     expired_proposal_record(PatternProposal::new(draft).unwrap())
 }
 
-fn bounds(kept_max: u64, per_source_max: u64) -> ProposalLimits {
-    ProposalLimits { total_max: kept_max, per_source_max }
+fn bounds(kept_max: u64, per_source_max: u64) -> ProposalRetentionLimits {
+    ProposalRetentionLimits { total_max: kept_max, per_source_max }
 }
 
-async fn commit(store: &Store, record: &RecordedProposal, bounds: ProposalLimits) -> u64 {
+async fn commit(store: &Store, record: &RecordedProposal, bounds: ProposalRetentionLimits) -> u64 {
     let height = store.decision_counts().unwrap().height + 1;
     let record = mark_proposal_committed(record.clone(), height);
     assert_eq!(store.save_proposal(&record, bounds).await, Ok(SaveProposalOutcome::New));
@@ -41,7 +41,7 @@ fn patterns(store: &Store) -> Vec<String> {
 #[tokio::test]
 async fn a_proposal_is_kept_once_and_its_height_is_the_next() {
     let store = Disk::default().open();
-    let (first, bounds) = (record(1, 1), ProposalLimits::default());
+    let (first, bounds) = (record(1, 1), ProposalRetentionLimits::default());
     assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts::default()));
     assert_eq!(store.find_proposal(first.id()), Ok(None));
     assert_eq!(store.proposals(&ALL), Ok(Vec::new()));
@@ -102,7 +102,7 @@ async fn no_source_drives_out_the_others() {
 async fn a_page_begins_after_the_one_before() {
     let store = Disk::default().open();
     for number in 0..5 {
-        commit(&store, &record(number, 1), ProposalLimits::default()).await;
+        commit(&store, &record(number, 1), ProposalRetentionLimits::default()).await;
     }
     let all = store.proposals(&ALL).unwrap();
     let mut paged = Vec::new();
@@ -148,7 +148,7 @@ async fn a_decision_is_whole_or_not_at_all_wherever_the_power_is_cut() {
         let height = u64::from(number);
         let done = mark_proposal_committed(record(number, 1), height);
         disk.record_cuts(true);
-        store.save_proposal(&done, ProposalLimits::default()).await.unwrap();
+        store.save_proposal(&done, ProposalRetentionLimits::default()).await.unwrap();
         disk.record_cuts(false);
         for cut in disk.take_cuts() {
             let after = cut.open();
@@ -157,7 +157,8 @@ async fn a_decision_is_whole_or_not_at_all_wherever_the_power_is_cut() {
             assert_eq!(last, if found.is_some() { height } else { height - 1 });
             assert!(found.is_none_or(|found| found == done));
             // A retry after recovery decides the same height exactly once.
-            let again = after.save_proposal(&done, ProposalLimits::default()).await.unwrap();
+            let again =
+                after.save_proposal(&done, ProposalRetentionLimits::default()).await.unwrap();
             assert_eq!(again == SaveProposalOutcome::New, last == height - 1);
             assert_eq!(after.decision_counts().unwrap().height, height);
             cuts += 1;
@@ -175,7 +176,10 @@ async fn below_the_floor_nothing_is_decided() {
     let store = disk.open_with_floor(1000);
     disk.set_free(10);
     let refused = store
-        .save_proposal(&mark_proposal_committed(record(1, 1), 1), ProposalLimits::default())
+        .save_proposal(
+            &mark_proposal_committed(record(1, 1), 1),
+            ProposalRetentionLimits::default(),
+        )
         .await;
     assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
     assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts::default()));
@@ -185,7 +189,7 @@ async fn below_the_floor_nothing_is_decided() {
 async fn what_is_damaged_is_an_error_and_no_record() {
     let disk = Disk::default();
     let first = record(1, 1);
-    disk.open().save_proposal(&first, ProposalLimits::default()).await.unwrap();
+    disk.open().save_proposal(&first, ProposalRetentionLimits::default()).await.unwrap();
     let db = Database::builder().create_with_backend(disk.clone()).unwrap();
     type Place = (u64, &'static [u8; 16], &'static [u8]);
     let table: redb::TableDefinition<'_, &[u8; 32], Place> =

@@ -33,7 +33,7 @@ fn continues(store: &Store, before: &Checkpoint) -> bool {
 async fn every_envelope_is_proven_by_the_next_checkpoint_also_when_it_is_removed() {
     let store = Disk::default().open();
     assert_eq!(store.checkpoint().unwrap().size, 0);
-    store.set_retention(LogRetention { age_ms_max: None, bytes_max: Some(20_000) });
+    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: None, bytes_max: Some(20_000) });
     let mut before = store.checkpoint().unwrap();
     for id in 0..600 {
         let sealed = sealed(id, 0);
@@ -87,7 +87,7 @@ async fn a_copy_goes_on_as_another_log_and_a_moved_store_as_the_same() {
     append(&store, &sealed(1, 0)).await;
     let copied = store.checkpoint().unwrap();
     drop(store);
-    snapshot(dir.path(), copy.path()).unwrap();
+    snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
     let moved = dir.path().join("moved");
     fs::create_dir(&moved).unwrap();
     fs::rename(dir.path().join(FILE), moved.join(FILE)).unwrap();
@@ -137,7 +137,7 @@ async fn a_store_of_the_second_format_gets_its_log() {
     assert!(is_proven(&store, &sealed(0, 0)) && is_proven(&store, &sealed(299, 0)));
 
     // Envelopes pruned before the migration cannot be proven.
-    store.set_retention(LogRetention { age_ms_max: None, bytes_max: Some(20_000) });
+    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: None, bytes_max: Some(20_000) });
     let new = sealed(300, 0);
     append(&store, &new).await;
     drop(store);

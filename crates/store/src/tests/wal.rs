@@ -1,6 +1,6 @@
 //! Write-ahead log tests: unapplied records are readable, charged once, backed up, and bound to their store.
 
-use bizra_domain::ledger::{LOCAL, LedgerEntry, OWNER, Usage};
+use bizra_domain::ledger::{LOCAL, LedgerEntry, OWNER, UsageCounters};
 
 use super::super::*;
 use super::disk::Disk;
@@ -18,7 +18,7 @@ fn json(number: u16) -> Vec<u8> {
 
 async fn append(store: &Store, number: u16) -> Result<AppendOutcome, StoreError> {
     let (account, machine, model) = (OWNER.into(), LOCAL.into(), "model".into());
-    let usage = Usage { requests: 1, ..Usage::default() };
+    let usage = UsageCounters { requests: 1, ..UsageCounters::default() };
     let debit = LedgerEntry { day: DAY, account, machine, model, usage };
     store
         .append_envelope(
@@ -142,7 +142,7 @@ async fn a_backup_has_what_is_not_in_the_tables_yet() {
     append(&store, 0).await.unwrap();
     store.flush().await.unwrap();
     append(&store, 1).await.unwrap();
-    snapshot(dir.path(), copy.path()).unwrap();
+    snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
     assert_has(&Store::open(copy.path(), 0).unwrap(), 2);
 }
 
@@ -164,7 +164,7 @@ async fn nothing_is_lost_to_a_file_that_is_removed_or_cut_short() {
         damage(dir.path().join("node.wal")).unwrap();
         append(&store, 1).await.unwrap();
         append(&store, 2).await.unwrap();
-        snapshot(dir.path(), copy.path()).unwrap();
+        snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
         assert_has(&Store::open(copy.path(), 0).unwrap(), 3);
         assert!(fs::metadata(dir.path().join("node.wal")).unwrap().len() > 100, "it is used again");
     }
@@ -223,8 +223,8 @@ fn a_backup_leaves_a_store_to_the_version_before() {
         before
     };
     replace_format(dir.path());
-    repair(dir.path()).unwrap();
-    snapshot(dir.path(), copy.path()).unwrap();
+    run_crash_recovery(dir.path()).unwrap();
+    snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
     assert_eq!([dir.path(), copy.path()].map(replace_format), ["3", "3"]);
 }
 
@@ -257,7 +257,7 @@ async fn reading_the_books_takes_no_transaction() {
 #[tokio::test]
 async fn a_transaction_prunes_as_much_as_it_adds() {
     let store = Disk::default().open();
-    store.set_retention(LogRetention { age_ms_max: None, bytes_max: Some(1) });
+    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: None, bytes_max: Some(1) });
     append(&store, 0).await.unwrap();
     store.flush().await.unwrap();
     // The last append finds the write-ahead log full, unless the idle writer has applied it.
@@ -276,7 +276,7 @@ fn crashed() -> tempfile::TempDir {
     let log = store.shared.with_read_transaction(about::read_transparency_log_id).unwrap();
     drop(store);
     for number in 0..40 {
-        let packed = crate::log::encode_entry(0, &json(number)).unwrap();
+        let packed = crate::log::encode_envelope_row(0, &json(number)).unwrap();
         let record = crate::wal::WalRecord {
             number: number.into(),
             head: head(id(number)),
@@ -288,7 +288,7 @@ fn crashed() -> tempfile::TempDir {
     }
     fs::write(dir.path().join("node.wal"), bytes).unwrap();
     anchor::DurableEnvelopeCount { log, envelopes: 40 }
-        .write(&anchor::open_log_size_marker(dir.path()).unwrap())
+        .write(&anchor::open_envelope_count_file(dir.path()).unwrap())
         .unwrap();
     dir
 }
@@ -352,7 +352,7 @@ async fn a_store_with_every_table_is_backed_up_and_rewritten() {
     ];
     tables.iter().for_each(|table| batch.put(*table, "a", &1));
     store.write_rows(batch).await.unwrap();
-    snapshot(dir.path(), copy.path()).unwrap();
-    assert_eq!(store.erase(ErasureSelection::All).await, Ok(0));
+    snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
+    assert_eq!(store.erase_envelopes_and_rewrite(ErasureSelection::All).await, Ok(0));
     assert!(tables.iter().all(|table| store.read_row(*table, "a") == Ok(Some(1))));
 }

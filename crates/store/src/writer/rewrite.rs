@@ -54,7 +54,7 @@ impl StoreWriter {
     fn compact_if_stale_pages(&mut self, jobs: &Receiver<WriteJob>) {
         // redb panics on some corrupt pages.
         let is_stale = catch_unwind(AssertUnwindSafe(|| {
-            self.shared.with_read_transaction(log::has_stale_pages)
+            self.shared.with_read_transaction(log::free_pages_may_hold_erased_data)
         }));
         if matches!(is_stale, Ok(Ok(true)))
             && let Err(error) = self.rewrite_database_file(jobs)

@@ -10,17 +10,19 @@ use bizra_backends::edge::built_in::BuiltInEngine;
 use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerError, LlamaServerSettings};
 use bizra_backends::edge::process::EngineProcess;
-use bizra_backends::models::tuning::{BuiltInEnginePromptThresholds, measure_token_times};
+use bizra_backends::models::tuning::{
+    EngineBreakEvenPromptLengths, measure_prefill_and_decode_times,
+};
 use bizra_backends::models::{ModelFileLock, ModelStore, engine, lock_model_file};
 use bizra_config::SpeculativeDecoding;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::resident::{MemoryBudgetError, ResidentModels};
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::inference::tools::AnswerFormat;
+use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{BackendError, InferenceRequest, KeepAlive, estimate};
 use bizra_engine::demo::{DEMO_NAME, DEMO_NOTE};
 use bizra_engine::files::FileSetFingerprint;
-use bizra_engine::model::{CachedDigest, ModelSource, compute_model_digest};
+use bizra_engine::model::{CachedModelDigest, ModelSource, compute_model_digest};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -29,7 +31,7 @@ use tracing::{info, warn};
 
 use crate::actor::{ChildProcesses, run_blocking};
 use crate::actors::backend::edge::NAME;
-use crate::actors::backend::edge::history::EngineHistory;
+use crate::actors::backend::edge::history::EngineProcessHistory;
 use crate::actors::backend::edge::settings::EdgeSettings;
 use crate::messages::event::EventBus;
 use crate::messages::supervisor::ActorInfo;
@@ -56,7 +58,7 @@ const RELOAD_DELAY: Duration = Duration::from_secs(1);
 /// Settings and cached model file metadata, shared by all incarnations: rereading headers, probing GPUs and hashing
 /// weights would slow down restarts. Cached errors are cleared at each start.
 #[derive(Debug)]
-pub(super) struct SharedModelMetadata {
+pub(super) struct EdgeSettingsAndMetadataCache {
     catalogue: ModelScanner,
     data_dir: Option<PathBuf>,
     settings: EdgeSettings,
@@ -64,12 +66,12 @@ pub(super) struct SharedModelMetadata {
     server: Mutex<Option<GpuProbedLlamaSettings>>,
     /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
-    digests: Mutex<BTreeMap<FileSetFingerprint, CachedDigest>>,
-    speeds: Mutex<BuiltInEnginePromptThresholds>,
+    digests: Mutex<BTreeMap<FileSetFingerprint, CachedModelDigest>>,
+    speeds: Mutex<EngineBreakEvenPromptLengths>,
     was_opened: AtomicBool,
 }
 
-impl SharedModelMetadata {
+impl EdgeSettingsAndMetadataCache {
     /// Creates the shared state for the models of `catalogue`. `data_dir` holds benchmark results and the installed
     /// llama.cpp.
     pub(super) fn new(
@@ -87,7 +89,7 @@ impl SharedModelMetadata {
             parallel: watch::Sender::new(settings.concurrency_limit(server.as_ref())),
             digests: Mutex::default(),
             speeds: Mutex::new(
-                data_dir.as_deref().map(BuiltInEnginePromptThresholds::read).unwrap_or_default(),
+                data_dir.as_deref().map(EngineBreakEvenPromptLengths::read).unwrap_or_default(),
             ),
             was_opened: AtomicBool::new(false),
             data_dir,
@@ -99,7 +101,7 @@ impl SharedModelMetadata {
 /// Cache of the available and loaded models, rebuilt each time the actor starts.
 #[derive(Debug)]
 pub(super) struct ModelCache {
-    files: Arc<SharedModelMetadata>,
+    files: Arc<EdgeSettingsAndMetadataCache>,
     /// Semaphore that limits concurrent generation requests to `parallel`.
     pub(super) generation_slots: Semaphore,
     parallel: AtomicUsize,
@@ -134,7 +136,7 @@ struct ModelCacheState {
     residents: ResidentModels<LoadedModelKey>,
     loads: BTreeMap<LoadedModelKey, watch::Sender<ModelLoadState>>,
     /// History of each loaded or failed model, across engine restarts.
-    histories: BTreeMap<LoadedModelKey, EngineHistory>,
+    histories: BTreeMap<LoadedModelKey, EngineProcessHistory>,
     /// Prevents the files of loaded models from being removed from the model store.
     holds: BTreeMap<LoadedModelKey, ModelFileLock>,
     /// Time and reason of each model's last failed load. Cleared by a successful load.
@@ -183,7 +185,7 @@ pub(super) struct LoadedModel {
 /// Result of a successful model load.
 struct LoadedModelEngine {
     engine: Arc<dyn EngineProcess>,
-    digest: CachedDigest,
+    digest: CachedModelDigest,
     converted_from: Vec<String>,
     /// Prevents the file from being removed from the model store.
     held: Option<ModelFileLock>,
@@ -237,8 +239,11 @@ impl Drop for ModelUseGuard {
 
 impl ModelCache {
     /// Creates an empty cache, which preloads the default model and unloads idle models until it is closed.
-    pub(super) fn open(files: Arc<SharedModelMetadata>, events: Option<EventBus>) -> Arc<Self> {
-        files.catalogue.clear_errors();
+    pub(super) fn open(
+        files: Arc<EdgeSettingsAndMetadataCache>,
+        events: Option<EventBus>,
+    ) -> Arc<Self> {
+        files.catalogue.evict_failed_header_reads();
         let state = ModelCacheState {
             scanned: Arc::from([]),
             scanned_at: None,
@@ -264,7 +269,7 @@ impl ModelCache {
             admission_order: tokio::sync::Mutex::default(),
         });
         cache.spawn(Arc::clone(&cache).preload());
-        cache.spawn(Arc::clone(&cache).unload_idle());
+        cache.spawn(Arc::clone(&cache).keep_alive_expiry_loop());
         cache
     }
 
@@ -291,7 +296,10 @@ impl ModelCache {
 
     /// Awaits `work`, but never returns if the cache was closed meanwhile. This hides errors caused by the shutdown, so
     /// that the restarted actor can answer the caller instead.
-    pub(super) async fn hang_if_closed<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
+    pub(super) async fn await_then_hang_if_cache_closed<T>(
+        self: Arc<Self>,
+        work: impl Future<Output = T>,
+    ) -> T {
         let outcome = work.await;
         if self.ended.is_cancelled() {
             return std::future::pending().await;
@@ -342,14 +350,15 @@ impl ModelCache {
         if self.files.was_opened.swap(true, Ordering::Relaxed) {
             sleep(RELOAD_DELAY).await;
         }
-        for name in
-            self.settings().unknown_model_names(&self.rescan_models_if_stale(SCAN_INTERVAL).await)
+        for name in self
+            .settings()
+            .unmatched_model_settings_names(&self.rescan_models_if_stale(SCAN_INTERVAL).await)
         {
             warn!(actor = NAME, name, "inference.edge.model_settings names an unknown model");
         }
         match self.find_model_or_default(None).await {
             // A request came first. Loading the default now could evict the model that it asked for.
-            Ok(_) if self.has_engine() => {}
+            Ok(_) if self.has_running_or_starting_engine() => {}
             // `load` logs its own failures.
             Ok(seen) => _ = self.load_with_keep_alive(seen, None).await,
             Err(error) => {
@@ -359,7 +368,7 @@ impl ModelCache {
     }
 
     /// Whether any engine is running or starting.
-    fn has_engine(&self) -> bool {
+    fn has_running_or_starting_engine(&self) -> bool {
         self.state().loads.values().any(|load| match &*load.borrow() {
             ModelLoadState::Loading => true,
             ModelLoadState::Ready(model) => model.engine.process().exit_reason().is_none(),
@@ -368,7 +377,7 @@ impl ModelCache {
     }
 
     /// Unloads models as their keep-alive expires. Never returns.
-    async fn unload_idle(self: Arc<Self>) {
+    async fn keep_alive_expiry_loop(self: Arc<Self>) {
         loop {
             let mut changed = std::pin::pin!(self.freed.notified());
             changed.as_mut().enable();
@@ -409,7 +418,7 @@ impl ModelCache {
             self.set_keep_alive(&model, KeepAlive::For(0));
             return Ok(());
         }
-        if self.built_in_faster_below_tokens(&model).await > 0 {
+        if self.engine_crossover_prompt_tokens(&model).await > 0 {
             model.role = EngineProcessPurpose::BuiltIn;
         }
         self.acquire(&model, keep_alive).await.map(drop)
@@ -470,7 +479,9 @@ impl ModelCache {
                         .check_fits_budget(self.settings().budgeted_ram_bytes(seen))
                     {
                         Ok(()) => ModelLoadStatus::OnDisk,
-                        Err(error) => ModelLoadStatus::Unusable(too_large_message(seen, &error)),
+                        Err(error) => {
+                            ModelLoadStatus::Unusable(model_exceeds_memory_message(seen, &error))
+                        }
                     }
                 }
             }
@@ -555,11 +566,11 @@ impl ModelCache {
                 let mut freed = std::pin::pin!(self.freed.notified());
                 // Register before checking, so that no release is missed.
                 freed.as_mut().enable();
-                match self.try_reserve_and_load(&key, scanned_model) {
+                match self.try_reserve_memory_and_start_load(&key, scanned_model) {
                     Ok(load) => break load,
                     Err(MemoryBudgetError::BudgetInUse { .. }) => freed.await,
                     Err(error @ MemoryBudgetError::ExceedsBudget { .. }) => {
-                        let reason = too_large_message(scanned_model, &error);
+                        let reason = model_exceeds_memory_message(scanned_model, &error);
                         let failure = (Instant::now(), reason.clone());
                         if self.state().load_failures.insert(key, failure).is_none() {
                             warn!(actor = NAME, reason, "model is too large for the memory budget");
@@ -585,7 +596,7 @@ impl ModelCache {
     }
 
     /// Reserves memory for the model, increments its use count and starts loading it if needed.
-    fn try_reserve_and_load(
+    fn try_reserve_memory_and_start_load(
         self: &Arc<Self>,
         key: &LoadedModelKey,
         scanned_model: &ScannedModel,
@@ -618,7 +629,9 @@ impl ModelCache {
                 state
                     .histories
                     .entry(key.clone())
-                    .or_insert_with(|| EngineHistory::new(scanned_model, self.events.clone()))
+                    .or_insert_with(|| {
+                        EngineProcessHistory::new(scanned_model, self.events.clone())
+                    })
                     .record_starting();
                 (receiver, true)
             }
@@ -637,15 +650,15 @@ impl ModelCache {
     }
 
     /// Selects which of the model's engines serves `request`.
-    pub(super) async fn select_engine_role(
+    pub(super) async fn select_engine_for_request(
         self: &Arc<Self>,
         model: &ScannedModel,
         request: &InferenceRequest,
     ) -> EngineProcessPurpose {
         let needs_server = request.tools.is_some()
             || request.has_images()
-            || matches!(request.format.as_deref(), Some(AnswerFormat::Grammar(_)));
-        let prompt_tokens = estimate::prompt_tokens(request);
+            || matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
+        let prompt_tokens = estimate::estimate_prompt_tokens(request);
         match request.logprobs {
             Some(wanted) if wanted.has_prompt && model.server.is_some() => {
                 EngineProcessPurpose::BuiltIn
@@ -663,7 +676,7 @@ impl ModelCache {
             {
                 EngineProcessPurpose::Main
             }
-            _ if prompt_tokens < self.built_in_faster_below_tokens(model).await => {
+            _ if prompt_tokens < self.engine_crossover_prompt_tokens(model).await => {
                 EngineProcessPurpose::BuiltIn
             }
             _ => EngineProcessPurpose::Main,
@@ -672,7 +685,7 @@ impl ModelCache {
 
     /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if it is not
     /// an option. The first call for a model on an idle node benchmarks both.
-    async fn built_in_faster_below_tokens(self: &Arc<Self>, model: &ScannedModel) -> usize {
+    async fn engine_crossover_prompt_tokens(self: &Arc<Self>, model: &ScannedModel) -> usize {
         if !self.settings().can_use_either_engine(model) {
             return 0;
         }
@@ -692,7 +705,7 @@ impl ModelCache {
         self.generation_slots.available_permits() < self.parallel.load(Ordering::Relaxed)
     }
 
-    /// Measures [`Self::built_in_faster_below_tokens`], and leaves the faster engine loaded.
+    /// Measures [`Self::engine_crossover_prompt_tokens`], and leaves the faster engine loaded.
     async fn benchmark_engine_crossover(self: Arc<Self>, scanned_model: ScannedModel) -> usize {
         let _timing = self.benchmark_lock.lock().await;
         if let Some(tokens) = lock(&self.files.speeds).get(&scanned_model) {
@@ -701,7 +714,11 @@ impl ModelCache {
         let own = ScannedModel { role: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
         let time = async |seen: &ScannedModel| {
             let timed = async {
-                measure_token_times(&*self.acquire(seen, None).await.ok()?.model.engine).await.ok()
+                measure_prefill_and_decode_times(
+                    &*self.acquire(seen, None).await.ok()?.model.engine,
+                )
+                .await
+                .ok()
             };
             (timeout(BENCHMARK_TIMEOUT, timed).await.ok().flatten(), self.is_generating())
         };
@@ -728,7 +745,7 @@ impl ModelCache {
         let is_sound = measured.is_some() && !was_computing && !is_computing;
         if let Some(data_dir) = self.files.data_dir.as_ref().filter(|_| is_sound)
             && let Err(error) =
-                BuiltInEnginePromptThresholds::store(data_dir, &scanned_model, tokens)
+                EngineBreakEvenPromptLengths::store(data_dir, &scanned_model, tokens)
         {
             warn!(actor = NAME, %error, "failed to store engine benchmark results");
         }
@@ -739,7 +756,7 @@ impl ModelCache {
     async fn start_and_verify_model(
         &self,
         scanned_model: &ScannedModel,
-        cached_digest: Option<CachedDigest>,
+        cached_digest: Option<CachedModelDigest>,
     ) -> Result<LoadedModelEngine, String> {
         let (source, store) = (
             scanned_model.source.clone(),
@@ -752,8 +769,9 @@ impl ModelCache {
             let read = compute_model_digest(&source, cached_digest.as_ref())
                 .map_err(|error| format!("model {}: {error}", source.display_name()))?;
             let ModelSource::Path(path) = &source else { return Ok((read, Vec::new(), None)) };
-            let converted_from =
-                store.map_or(Ok(Vec::new()), |store| store.verify_digest(path, &read.digest))?;
+            let converted_from = store.map_or(Ok(Vec::new()), |store| {
+                store.verify_and_get_source_hashes(path, &read.digest)
+            })?;
             Ok::<_, String>((read, converted_from, lock_model_file(path).ok()))
         });
         let (engine, read) = tokio::join!(self.start_engine(scanned_model), reading);
@@ -788,7 +806,7 @@ impl ModelCache {
         }
         let started = BuiltInEngine::start(
             &scanned_model.source,
-            self.settings().built_in_settings(scanned_model, peek),
+            self.settings().built_in_engine_settings(scanned_model, peek),
         );
         Ok(Arc::new(started.await.map_err(|error| error.to_string())?))
     }
@@ -916,7 +934,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Formats the error for a model that exceeds the memory budget.
-fn too_large_message(model: &ScannedModel, error: &MemoryBudgetError) -> String {
+fn model_exceeds_memory_message(model: &ScannedModel, error: &MemoryBudgetError) -> String {
     let fix = "choose a smaller model or raise inference.edge.memory_bytes";
     format!("model {}: {error}; {fix}", model.name)
 }

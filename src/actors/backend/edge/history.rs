@@ -17,7 +17,7 @@ use crate::messages::supervisor::{
 
 /// History of one model's engine processes, kept until the model is unloaded.
 #[derive(Debug)]
-pub(super) struct EngineHistory {
+pub(super) struct EngineProcessHistory {
     name: ActorName,
     /// Starts, answers and failures of the engine; shared with the task that waits for the process to exit.
     log: Arc<Mutex<EngineRunStats>>,
@@ -55,7 +55,7 @@ impl EngineRunStats {
     }
 }
 
-impl EngineHistory {
+impl EngineProcessHistory {
     pub(super) fn new(model: &ScannedModel, events: Option<EventBus>) -> Self {
         let role = match model.role {
             EngineProcessPurpose::Main => "",

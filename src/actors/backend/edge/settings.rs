@@ -3,12 +3,12 @@
 use bizra_backends::edge::built_in::BuiltInEngineSettings;
 use bizra_backends::edge::catalogue::{EngineProcessPurpose, ScannedModel};
 use bizra_backends::edge::llama_server::LlamaServerSettings;
-use bizra_backends::models::tuning::SpeculativeDecodingModels;
+use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{EdgeConfig, ModelSettings, SpeculativeDecoding};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::inference::{KeepAlive, Sampling};
+use bizra_domain::inference::{KeepAlive, SamplingParams};
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::peek::ModelHeaderInfo;
 
@@ -24,11 +24,11 @@ pub(super) struct EdgeSettings {
     /// Per-request limits of the built-in engine.
     pub(super) limits: GenerateLimits,
     /// Speculative decoding benchmark results, as read at startup; a running engine cannot apply changes.
-    pub(super) tuning: SpeculativeDecodingModels,
+    pub(super) tuning: SpeculativeDecodingAllowlist,
 }
 
 /// Returns the llama.cpp settings for a model, or `None` if the built-in engine runs it.
-pub(super) fn llama_server_for(model: &ScannedModel) -> Option<&LlamaServerSettings> {
+pub(super) fn llama_settings_unless_built_in(model: &ScannedModel) -> Option<&LlamaServerSettings> {
     model.server.as_deref().filter(|_| model.role != EngineProcessPurpose::BuiltIn)
 }
 
@@ -46,7 +46,7 @@ impl EdgeSettings {
     }
 
     /// Returns the names in `model_settings` that match none of `models`.
-    pub(super) fn unknown_model_names(&self, models: &[ScannedModel]) -> Vec<&str> {
+    pub(super) fn unmatched_model_settings_names(&self, models: &[ScannedModel]) -> Vec<&str> {
         let all = self.config.model_settings.iter();
         all.filter(|it| !models.iter().any(|seen| settings_apply_to_model(it, seen)))
             .map(|it| it.name.as_str())
@@ -71,10 +71,10 @@ impl EdgeSettings {
     pub(super) fn apply_sampling_defaults(
         &self,
         model: &ScannedModel,
-        requested: &Sampling,
-    ) -> Option<Sampling> {
+        requested: &SamplingParams,
+    ) -> Option<SamplingParams> {
         let own = self.overrides_for(model)?;
-        let filled = Sampling {
+        let filled = SamplingParams {
             temperature: requested.temperature.or(own.temperature),
             top_k: requested.top_k.or(own.top_k),
             top_p: requested.top_p.or(own.top_p),
@@ -92,7 +92,7 @@ impl EdgeSettings {
         let can = model.role == EngineProcessPurpose::Main
             && model.projector.is_none()
             && model.supports(InferenceRequestKind::Chat);
-        match llama_server_for(model)
+        match llama_settings_unless_built_in(model)
             .filter(|_| can)
             .map_or(SpeculativeDecoding::None, |it| it.speculation)
         {
@@ -122,7 +122,8 @@ impl EdgeSettings {
             && !is_tuned
             && both_fit
             && self.speculative_decoding_mode(scanned_model) == SpeculativeDecoding::None
-            && llama_server_for(scanned_model).is_some_and(|it| it.is_optional && it.gpu_bytes == 0)
+            && llama_settings_unless_built_in(scanned_model)
+                .is_some_and(|it| it.is_optional && it.gpu_bytes == 0)
     }
 
     /// Whether a request of `tokens` tokens (prompt and answer) fits the built-in engine's context window. `tokens` is
@@ -130,12 +131,15 @@ impl EdgeSettings {
     pub(super) fn fits_built_in_context(&self, model: &ScannedModel, tokens: usize) -> bool {
         model.header.as_ref().is_ok_and(|peek| {
             tokens.min(self.context_tokens(model, peek))
-                <= self.built_in_settings(model, peek).limits.context_tokens_max
+                <= self.built_in_engine_settings(model, peek).limits.context_tokens_max
         })
     }
 
     pub(super) fn memory_budget(&self, model: &ScannedModel) -> ModelMemoryBudget {
-        ModelMemoryBudget::new(self.ram_bytes, llama_server_for(model).map_or(0, |it| it.gpu_bytes))
+        ModelMemoryBudget::new(
+            self.ram_bytes,
+            llama_settings_unless_built_in(model).map_or(0, |it| it.gpu_bytes),
+        )
     }
 
     fn kv_bytes_per_token(&self, scanned_model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
@@ -152,7 +156,7 @@ impl EdgeSettings {
             + scanned_model
                 .projector
                 .as_ref()
-                .filter(|_| llama_server_for(scanned_model).is_some())
+                .filter(|_| llama_settings_unless_built_in(scanned_model).is_some())
                 .map_or(0, |it| it.bytes)
     }
 
@@ -164,13 +168,13 @@ impl EdgeSettings {
     ) -> usize {
         let chosen = match (
             self.overrides_for(scanned_model).and_then(|it| it.context),
-            llama_server_for(scanned_model),
+            llama_settings_unless_built_in(scanned_model),
         ) {
             (_, None) if header.form.is_encoder_task() => header.context_length,
             (Some(tokens), _) => tokens,
             (None, None) => self.limits.context_tokens_max,
             (None, Some(_)) if header.form.is_encoder_task() => ENCODER_CONTEXT_MAX,
-            (None, Some(_)) => self.memory_budget(scanned_model).context_tokens(
+            (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
                 Self::weights_bytes(scanned_model, header),
                 self.kv_bytes_per_token(scanned_model, header),
                 header.context_length,
@@ -180,9 +184,13 @@ impl EdgeSettings {
     }
 
     /// Returns the memory use in bytes: the weights, plus the KV cache in llama.cpp.
-    pub(super) fn loaded_bytes(&self, model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
-        let context =
-            llama_server_for(model).map_or(0, |_| self.context_tokens(model, header)) as u64;
+    pub(super) fn loaded_model_memory_bytes(
+        &self,
+        model: &ScannedModel,
+        header: &ModelHeaderInfo,
+    ) -> u64 {
+        let context = llama_settings_unless_built_in(model)
+            .map_or(0, |_| self.context_tokens(model, header)) as u64;
         Self::weights_bytes(model, header)
             .saturating_add(context.saturating_mul(self.kv_bytes_per_token(model, header)))
     }
@@ -191,7 +199,7 @@ impl EdgeSettings {
     pub(super) fn budgeted_ram_bytes(&self, scanned_model: &ScannedModel) -> u64 {
         scanned_model.header.as_ref().map_or(0, |peek| {
             self.memory_budget(scanned_model)
-                .bytes_counted_against_budget(self.loaded_bytes(scanned_model, peek))
+                .bytes_counted_against_budget(self.loaded_model_memory_bytes(scanned_model, peek))
         })
     }
 
@@ -203,8 +211,10 @@ impl EdgeSettings {
         model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> Option<LlamaServerSettings> {
-        let (server, own) =
-            (llama_server_for(model)?, self.overrides_for(model).cloned().unwrap_or_default());
+        let (server, own) = (
+            llama_settings_unless_built_in(model)?,
+            self.overrides_for(model).cloned().unwrap_or_default(),
+        );
         Some(LlamaServerSettings {
             context_tokens: self.context_tokens(model, header),
             projector: model.projector.as_ref().map(|projector| projector.path.clone()),
@@ -220,7 +230,7 @@ impl EdgeSettings {
 
     /// Returns the built-in engine's settings. The memory limit is twice the weights and KV caches (more than any
     /// observed use), plus 1 GiB for the binary itself.
-    pub(super) fn built_in_settings(
+    pub(super) fn built_in_engine_settings(
         &self,
         model: &ScannedModel,
         header: &ModelHeaderInfo,

@@ -41,7 +41,7 @@ impl ConsensusDriver {
         let validator = |admitted: &Validator| {
             let Validator { key, identity, name } =
                 members.iter().find(|it| it.key == admitted.key).unwrap_or(admitted);
-            let is_self = Some(*key) == self.own_key();
+            let is_self = Some(*key) == self.own_public_key();
             let heard = self.heights.get(key).filter(|(_, at)| at.elapsed() < OFFLINE_AFTER);
             ValidatorStatus {
                 name: name.clone(),
@@ -69,7 +69,7 @@ impl ConsensusDriver {
                     GovernanceMotion::Constitution(digest) => format!("constitution {digest}"),
                 },
                 backers: backers.iter().map(name_of).collect(),
-                needed: state.majority(),
+                needed: state.motion_majority_threshold(),
             });
         let validators: Vec<_> = state.validators.iter().map(validator).collect();
         ChainStatus {

@@ -39,7 +39,7 @@ impl ConsensusDriver {
     /// Submits a new transparency log checkpoint to the validators when one is due, and requests the missing
     /// cosignatures of the last one.
     pub(super) async fn request_checkpoint_cosignatures(&mut self) -> Result<(), ActorError> {
-        let (Some(state), Some(own)) = (&self.persisted.state, self.own_key()) else {
+        let (Some(state), Some(own)) = (&self.persisted.state, self.own_public_key()) else {
             return Ok(());
         };
         if state.validator(&own).is_none() || state.validators.len() < 2 {
@@ -71,7 +71,7 @@ impl ConsensusDriver {
         // There is no checkpoint while the disk is not writable; the health check reports that.
         let Ok(new) = self.actor.store.run_blocking(Store::checkpoint).await else { return Ok(()) };
         self.witnessing.origin = new.origin();
-        let old = state.checkpoint(&self.witnessing.origin);
+        let old = state.latest_log_checkpoint(&self.witnessing.origin);
         if old.as_ref().map_or(new.size == 0, |old| *old == new) {
             return Ok(());
         }
@@ -103,7 +103,7 @@ impl ConsensusDriver {
 
     pub(super) fn send_cosignature(&self, to: PublicKey, origin: &str) {
         if let (Some(view), Some(state)) = (&self.view, &self.persisted.state)
-            && let Some(checkpoint) = state.checkpoint(origin)
+            && let Some(checkpoint) = state.latest_log_checkpoint(origin)
         {
             let at_s = u64::try_from(self.now().wall_ms / 1000).unwrap_or_default();
             self.send(
@@ -123,7 +123,7 @@ impl ConsensusDriver {
             return Ok(());
         };
         let is_new = state.validator(&from).is_some() && !self.is_cosigned_by(&from);
-        if !is_new || !Witness(from).has_signed(&checkpoint, line) {
+        if !is_new || !Witness(from).is_valid_cosignature(&checkpoint, line) {
             return Ok(());
         }
         self.witnessing.note += &format!("{line}\n");
@@ -132,7 +132,7 @@ impl ConsensusDriver {
             >= quorum(state.validators.len())
         {
             self.persisted.witnessed = Some(self.witnessing.note.clone());
-            self.persist(KeyValueWriteBatch::default()).await?;
+            self.persist_with_consensus_state(KeyValueWriteBatch::default()).await?;
         }
         Ok(())
     }

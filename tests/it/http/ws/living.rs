@@ -4,7 +4,7 @@ use bizra_domain::restart::GroupExitReason;
 use bizra_omega::actors::http;
 use bizra_omega::http::auth::AccessClass;
 use bizra_omega::http::router::{Route, routes};
-use bizra_omega::messages::supervisor::Fault;
+use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::node::{self, Node};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -203,7 +203,7 @@ async fn sockets_outlive_the_actor_that_accepted_them() {
     let living = living().await;
     let mut socket = living.socket().await;
     socket.subscribe("actors").await;
-    for fault in Fault::ALL {
+    for fault in InjectableFault::ALL {
         let params = json!({ "name": http::NAME, "kind": fault.as_str() });
         socket.say(json!({ "type": "call", "method": "actors.stop", "params": params })).await;
         let is_back = |event: &Value| {

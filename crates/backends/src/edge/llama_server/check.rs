@@ -4,12 +4,13 @@
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{
-    AnswerEvidence, CANDIDATES_MAX, ClaimedAnswer, candidate_count,
+    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logits_needed_for_check,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
-use bizra_domain::inference::conversation::{ChatTurn, InferenceRequestKind, Role};
+use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_engine::check::{
-    Prediction, RawAnswer, SENTINEL, TeacherForcing, TokenPiece, read_answer,
+    AnswerTextWithMarkup, SENTINEL, TeacherForcing, TokenPiece, TopTokenLogits,
+    teacher_force_answer,
 };
 use bizra_engine::sampler::REPEAT_LAST_N;
 use jiff::Timestamp;
@@ -35,12 +36,12 @@ struct LlamaChecker<'s> {
     has_markup: bool,
 }
 
-fn unreadable(what: &str) -> ServerError {
+fn missing_response_field_error(what: &str) -> ServerError {
     ServerError::Unreadable(format!("no {what} in the response"))
 }
 
 /// Reads a token whose text is in `field`, as a string or as a list of bytes.
-fn parse_piece(token: &Value, field: &str) -> Option<TokenPiece> {
+fn parse_token_piece(token: &Value, field: &str) -> Option<TokenPiece> {
     let bytes =
         token[field].as_str().map(Vec::from).or_else(|| Vec::deserialize(&token[field]).ok())?;
     Some(TokenPiece { id: u32::deserialize(&token["id"]).ok()?, bytes })
@@ -55,18 +56,18 @@ impl TeacherForcing for LlamaChecker<'_> {
         let response = self.server.server.request_json("tokenize", Some(&body)).await?;
         let tokens = response["tokens"]
             .as_array()
-            .and_then(|all| all.iter().map(|it| parse_piece(it, "piece")).collect());
-        tokens.ok_or_else(|| unreadable("tokens"))
+            .and_then(|all| all.iter().map(|it| parse_token_piece(it, "piece")).collect());
+        tokens.ok_or_else(|| missing_response_field_error("tokens"))
     }
 
     async fn predict(
         &mut self,
         answer: &[u32],
         from: usize,
-    ) -> Result<Vec<Prediction>, ServerError> {
+    ) -> Result<Vec<TopTokenLogits>, ServerError> {
         let sampling = &self.request.sampling;
-        let count = candidate_count(sampling).unwrap_or(CANDIDATES_MAX) + 1;
-        let mut failure = unreadable("probabilities");
+        let count = top_logits_needed_for_check(sampling).unwrap_or(CANDIDATES_MAX) + 1;
+        let mut failure = missing_response_field_error("probabilities");
         for anchor_bias in ANCHOR_BIASES {
             let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
             let body = json!({
@@ -98,9 +99,9 @@ impl TeacherForcing for LlamaChecker<'_> {
                 .into_iter()
                 .flatten();
             let top = top.filter_map(|it| {
-                Some((parse_piece(it, "bytes")?, it["prob"].as_f64()?.ln() as f32))
+                Some((parse_token_piece(it, "bytes")?, it["prob"].as_f64()?.ln() as f32))
             });
-            let prediction: Prediction =
+            let prediction: TopTokenLogits =
                 top.filter(|(piece, logit)| piece.id != self.anchor && logit.is_finite()).collect();
             if !prediction.is_empty() {
                 return Ok(vec![prediction]);
@@ -121,32 +122,39 @@ impl LlamaServer {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         now: Timestamp,
-    ) -> Result<AnswerEvidence, ServerError> {
+    ) -> Result<ModelCheckEvidence, ServerError> {
         let prompt_text = self.render_prompt(request, now).await?;
         let body = json!({ "content": prompt_text, "add_special": true });
         let prompt =
             Vec::deserialize(&self.server.request_json("tokenize", Some(&body)).await?["tokens"]);
-        let prompt: Vec<u32> = prompt.map_err(|_| unreadable("tokens"))?;
+        let prompt: Vec<u32> = prompt.map_err(|_| missing_response_field_error("tokens"))?;
         let is_forced = request.tools.as_ref().is_some_and(|it| it.must_call);
         let has_markup = !answer.reasoning.is_empty() || !answer.calls.is_empty() && !is_forced;
         let raw = if has_markup {
-            let rendered = self.render_prompt(&with_answer(request, answer), now).await?;
+            let rendered =
+                self.render_prompt(&request_with_answer_appended(request, answer), now).await?;
             let rendered =
                 rendered.strip_prefix(&prompt_text).and_then(|it| it.split(RESULT_MARKER).next());
-            rendered.and_then(|it| RawAnswer::from_rendered(it, answer)).ok_or_else(|| {
-                ServerError::CannotContinue(
+            rendered.and_then(|it| AnswerTextWithMarkup::from_rendered(it, answer)).ok_or_else(
+                || {
+                    ServerError::CannotContinue(
                     "the chat template does not reproduce this answer's reasoning or tool calls"
                         .to_owned(),
                 )
-            })?
+                },
+            )?
         } else {
-            RawAnswer::from_text(request, answer)
+            AnswerTextWithMarkup::from_text(request, answer)
         };
         let prompt_tokens = prompt.len();
         let mut checker = LlamaChecker { server: self, request, prompt, anchor: 0, has_markup };
-        checker.anchor =
-            checker.tokenize(SENTINEL).await?.pop().ok_or_else(|| unreadable("tokens"))?.id;
-        let read = read_answer(&mut checker, request, &raw).await?;
+        checker.anchor = checker
+            .tokenize(SENTINEL)
+            .await?
+            .pop()
+            .ok_or_else(|| missing_response_field_error("tokens"))?
+            .id;
+        let read = teacher_force_answer(&mut checker, request, &raw).await?;
         let (request, answer) = (request.clone(), answer.clone());
         let weighed = tokio::task::spawn_blocking(move || {
             read.into_evidence(&request, &answer, prompt_tokens)
@@ -167,13 +175,19 @@ impl LlamaServer {
             }
             _ => body.into(),
         };
-        rendered["prompt"].as_str().map(str::to_owned).ok_or_else(|| unreadable("prompt"))
+        rendered["prompt"]
+            .as_str()
+            .map(str::to_owned)
+            .ok_or_else(|| missing_response_field_error("prompt"))
     }
 }
 
 /// Appends `answer` to the conversation of `request`, in a way in which chat templates keep its reasoning: as a prefill,
 /// or before the results of its tool calls.
-fn with_answer(request: &InferenceRequest, answer: &ClaimedAnswer) -> InferenceRequest {
+fn request_with_answer_appended(
+    request: &InferenceRequest,
+    answer: &ClaimedAnswer,
+) -> InferenceRequest {
     let mut prefix = request.prefix.as_deref().cloned().unwrap_or_default();
     prefix.text += &answer.text;
     prefix.thoughts += &answer.reasoning;
@@ -182,11 +196,11 @@ fn with_answer(request: &InferenceRequest, answer: &ClaimedAnswer) -> InferenceR
     };
     let AnswerPrefix { text, thoughts, .. } = prefix;
     let mut history = request.history.clone();
-    history.extend(request.messages().last().map(ChatTurn::from));
+    history.extend(request.messages().last().map(ChatMessage::from));
     history.push(
-        ChatTurn::assistant(text).with_reasoning(thoughts).with_tool_calls(answer.calls.clone()),
+        ChatMessage::assistant(text).with_reasoning(thoughts).with_tool_calls(answer.calls.clone()),
     );
-    history.extend(others.iter().map(|it| ChatTurn::tool_result(&it.id, RESULT_MARKER)));
+    history.extend(others.iter().map(|it| ChatMessage::tool_result(&it.id, RESULT_MARKER)));
     let (prompt, call_id) = (RESULT_MARKER.to_owned(), Some(last.id.clone()));
     InferenceRequest {
         history,

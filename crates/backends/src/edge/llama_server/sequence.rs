@@ -19,12 +19,12 @@ use crate::openai::{OpenAiServer, OpenAiStream};
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// KV cache scheduler of one server. Receivers wake when a sequence is admitted or preempted.
-pub(super) type Scheduler = watch::Sender<KvScheduler>;
+pub(super) type SharedKvScheduler = watch::Sender<KvScheduler>;
 
 /// A request's registration in the KV cache scheduler. Dropping it frees the request's slot and cache reservation.
 #[derive(Debug)]
 struct KvSchedulerLease {
-    scheduler: Scheduler,
+    scheduler: SharedKvScheduler,
     id: SequenceId,
 }
 
@@ -38,7 +38,7 @@ impl Drop for KvSchedulerLease {
 /// has cancelled it, and kills a server that does not respond.
 #[derive(Debug)]
 pub(super) struct InFlightLlamaRequest {
-    scheduler: Scheduler,
+    scheduler: SharedKvScheduler,
     server: OpenAiServer,
     killer: KillHandle,
     /// Slot and KV cache reservation. `None` before admission, and for decision-model, embedding and rerank requests,
@@ -49,7 +49,7 @@ pub(super) struct InFlightLlamaRequest {
 
 impl InFlightLlamaRequest {
     pub(super) fn new(
-        scheduler: &Scheduler,
+        scheduler: &SharedKvScheduler,
         server: &OpenAiServer,
         process: &ChildProcess,
     ) -> Self {
@@ -99,8 +99,12 @@ impl InFlightLlamaRequest {
 
     async fn next(&mut self, stream: &mut OpenAiStream) -> Result<GenerationEvent, ServerError> {
         let (id, mut changes) = (self.lease.as_ref().map(|it| it.id), self.scheduler.subscribe());
-        let preempted =
-            async { changes.wait_for(|it| id.is_some_and(|id| it.is_stopping(id))).await.is_ok() };
+        let preempted = async {
+            changes
+                .wait_for(|it| id.is_some_and(|id| it.is_preempted_or_cancelled(id)))
+                .await
+                .is_ok()
+        };
         let part = tokio::select! {
         biased;
         true = preempted => return Err(ServerError::Preempted),
@@ -115,7 +119,9 @@ impl InFlightLlamaRequest {
             (Ok(GenerationEvent::Prompt(tokens)), Some(id)) => {
                 _ = self.scheduler.send_if_modified(|it| it.set_prompt_tokens(id, *tokens))
             }
-            (Ok(_), Some(id)) => _ = self.scheduler.send_if_modified(|it| it.add_token(id)),
+            (Ok(_), Some(id)) => {
+                _ = self.scheduler.send_if_modified(|it| it.record_generated_token(id))
+            }
             (Ok(_), None) => {}
         }
         part

@@ -14,7 +14,7 @@ const TEMPLATE_TOKENS: usize = 128;
 
 impl LlamaServer {
     /// Runs an embedding or rerank task in batches that each fit the context window.
-    pub(super) async fn run_task(
+    pub(super) async fn embed_or_rerank(
         &self,
         mut task: EmbedOrRerankInput,
     ) -> Result<GenerationEndEvent, ServerError> {
@@ -57,7 +57,7 @@ impl LlamaServer {
             let _whole_context = self.batch.lock().await;
             let end = self
                 .server
-                .run_encoder_task("", &EmbedOrRerankInput { inputs, ..task.clone() })
+                .embed_or_rerank("", &EmbedOrRerankInput { inputs, ..task.clone() })
                 .await?;
             tokens = tokens.zip(end.prompt_tokens).map(|(before, more)| before + more);
             vectors.extend(end.vectors);

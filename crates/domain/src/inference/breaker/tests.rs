@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const RULES: BreakerRules = BreakerRules {
+const RULES: CircuitBreakerPolicy = CircuitBreakerPolicy {
     failed_percent: 50,
     calls_min: 20,
     window: Duration::from_secs(30),
@@ -17,12 +17,16 @@ fn at(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-fn call(breaker: &mut Breaker, blame: BackendHealthSignal, now: Duration) -> Option<BreakerChange> {
+fn call(
+    breaker: &mut Breaker,
+    blame: BackendHealthSignal,
+    now: Duration,
+) -> Option<BreakerTransition> {
     let pass = breaker.try_acquire(now).expect("it is not open");
     breaker.record_call_outcome(pass, blame, now, &RULES)
 }
 
-fn fail_in_a_row(breaker: &mut Breaker, now: Duration) -> Option<BreakerChange> {
+fn fail_in_a_row(breaker: &mut Breaker, now: Duration) -> Option<BreakerTransition> {
     (0..RULES.consecutive_failures)
         .map(|_| call(breaker, BackendHealthSignal::Unhealthy, now))
         .last()
@@ -41,7 +45,7 @@ fn it_opens_at_the_fifth_failure_in_a_row_and_not_before() {
     }
     assert_eq!(
         call(&mut breaker, BackendHealthSignal::Unhealthy, at(1)),
-        Some(BreakerChange::Opened(at(30)))
+        Some(BreakerTransition::Opened(at(30)))
     );
     assert_eq!(breaker.status(at(30)), BreakerStatus::Open);
     assert!(breaker.try_acquire(at(30)).is_none());
@@ -98,10 +102,14 @@ fn exactly_one_probe_passes_and_its_outcome_decides() {
     assert!(breaker.try_acquire(at(31)).is_none());
     assert_eq!(
         breaker.record_call_outcome(probe, BackendHealthSignal::Healthy, at(32), &RULES),
-        Some(BreakerChange::Closed)
+        Some(BreakerTransition::Closed)
     );
     assert_eq!(breaker.status(at(32)), BreakerStatus::Closed);
-    assert_eq!(fail_in_a_row(&mut breaker, at(33)), Some(BreakerChange::Opened(at(30))), "as new");
+    assert_eq!(
+        fail_in_a_row(&mut breaker, at(33)),
+        Some(BreakerTransition::Opened(at(30))),
+        "as new"
+    );
 }
 
 #[test]
@@ -113,7 +121,8 @@ fn the_open_time_doubles_up_to_its_limit() {
         now += at(pause);
         times.push(call(&mut breaker, BackendHealthSignal::Unhealthy, now));
     }
-    let expected = [30, 60, 120, 240, 300, 300, 300].map(|s| Some(BreakerChange::Opened(at(s))));
+    let expected =
+        [30, 60, 120, 240, 300, 300, 300].map(|s| Some(BreakerTransition::Opened(at(s))));
     assert_eq!(times, expected);
 }
 
@@ -141,7 +150,7 @@ fn calls_started_before_it_opened_are_ignored() {
     assert_eq!(breaker.status(at(32)), BreakerStatus::HalfOpen);
     assert_eq!(
         breaker.record_call_outcome(probe, BackendHealthSignal::Unhealthy, at(33), &RULES),
-        Some(BreakerChange::Opened(at(60)))
+        Some(BreakerTransition::Opened(at(60)))
     );
 }
 

@@ -177,10 +177,10 @@ fn a_model_named_with_a_tier_is_tried_only_there() {
 
 #[test]
 fn degraded_means_lower_than_asked_for() {
-    assert!(is_degraded(Some(Tier::Local), Tier::Edge));
-    assert!(!is_degraded(Some(Tier::Edge), Tier::Local));
-    assert!(!is_degraded(Some(Tier::Pool), Tier::Pool));
-    assert!(!is_degraded(None, Tier::Edge));
+    assert!(is_served_below_requested_tier(Some(Tier::Local), Tier::Edge));
+    assert!(!is_served_below_requested_tier(Some(Tier::Edge), Tier::Local));
+    assert!(!is_served_below_requested_tier(Some(Tier::Pool), Tier::Pool));
+    assert!(!is_served_below_requested_tier(None, Tier::Edge));
 }
 
 fn tier() -> impl Strategy<Value = Tier> {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::PatternTable;
 use crate::pattern::view::PatternCountAndSize;
-use crate::pattern::{Pattern, PatternError, PatternId, PatternSource};
+use crate::pattern::{Pattern, PatternError, PatternId, PatternSubmitterName};
 
 /// Eviction candidates collected per scan. A scan visits every pattern, so the insertions of a batch share one.
 const CANDIDATES_PER_SCAN: usize = 256;
@@ -14,7 +14,7 @@ const CANDIDATES_PER_SCAN: usize = 256;
 /// Cached ids of the patterns to evict next, lowest retention score first. Covers one pattern source, or all.
 #[derive(Debug)]
 pub(super) struct EvictionCandidates {
-    source: Option<PatternSource>,
+    source: Option<PatternSubmitterName>,
     ids: VecDeque<PatternId>,
 }
 
@@ -50,7 +50,7 @@ impl PatternTable {
     /// pattern alone exceeds a limit.
     pub(super) fn evict_until_fits(
         &mut self,
-        source: &PatternSource,
+        source: &PatternSubmitterName,
         bytes: u64,
         now_ms: i64,
     ) -> Result<Vec<PatternId>, PatternError> {
@@ -79,7 +79,7 @@ impl PatternTable {
                 break;
             };
             let what = if scope.is_some() { "the patterns of this source" } else { "all patterns" };
-            let weakest = self.next_eviction(scope, now_ms, &chosen);
+            let weakest = self.next_pattern_to_evict(scope, now_ms, &chosen);
             let id = weakest.ok_or(PatternError::Full { what })?;
             let pattern = self.pattern(id)?;
             let size = pattern.accounted_size_bytes();
@@ -97,9 +97,9 @@ impl PatternTable {
     }
 
     /// The lowest-scoring evictable pattern that is not in `excluded`.
-    fn next_eviction(
+    fn next_pattern_to_evict(
         &mut self,
-        source: Option<&PatternSource>,
+        source: Option<&PatternSubmitterName>,
         now_ms: i64,
         excluded: &HashSet<PatternId>,
     ) -> Option<PatternId> {
@@ -127,7 +127,7 @@ impl PatternTable {
 
     fn find_eviction_candidates(
         &self,
-        source: Option<&PatternSource>,
+        source: Option<&PatternSubmitterName>,
         now_ms: i64,
         excluded: &HashSet<PatternId>,
     ) -> EvictionCandidates {

@@ -8,7 +8,7 @@ use crate::pattern::feedback::feedback_signing_bytes;
 use crate::pattern::index::tests::Numbers;
 use crate::pattern::tests::{self, lesson};
 use crate::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
-use crate::pattern::{PatternDraft, PatternSource, SIMILAR_MIN};
+use crate::pattern::{PatternDraft, PatternSubmitterName, SIMILAR_MIN};
 
 const DAY_MS: i64 = 86_400_000;
 
@@ -23,8 +23,8 @@ fn nth(number: usize, source: &str) -> PatternDraft {
     lesson(&format!("lesson {number}"), &[], source, &numbers)
 }
 
-fn learn(ledger: &mut PatternTable, lesson: &PatternDraft, now_ms: i64) -> PatternLearnResult {
-    ledger.learn(lesson, now_ms).unwrap()
+fn learn(ledger: &mut PatternTable, lesson: &PatternDraft, now_ms: i64) -> PatternInsertReport {
+    ledger.insert_or_merge(lesson, now_ms).unwrap()
 }
 
 fn opinion(id: PatternId, key: u8, is_positive: bool, number: u64) -> PatternFeedback {
@@ -140,7 +140,7 @@ fn what_an_earlier_version_merged_can_be_learned_now() {
     observations.push(observation);
     let kept = Pattern { observations, evidence: 2, ..(*held).clone() };
     let mut ledger = PatternTable::new(PatternLimits::default());
-    ledger.restore(kept, &[1.0, 0.0]).unwrap();
+    ledger.load_persisted_pattern(kept, &[1.0, 0.0]).unwrap();
     let learned = learn(&mut ledger, &correction, 1);
     assert_eq!((learned.learning, learned.pattern.id), (PatternSubmitOutcome::New, id));
 }
@@ -172,10 +172,10 @@ fn signed_feedback_counts_once_and_in_its_order() {
     }
     let (pattern, _) = ledger.apply_feedback(id, &opinion(id, 1, false, 6), 0).unwrap();
     assert_eq!((pattern.confidence.value(), pattern.negatives), (0.52, 1));
-    assert_eq!(pattern.signed_positive_feedback_counts(), (1, 1));
+    assert_eq!(pattern.signed_upvote_and_signer_counts(), (1, 1));
     let (pattern, _) = ledger.apply_feedback(id, &PatternFeedback::unsigned(true), 0).unwrap();
     assert_eq!(
-        (pattern.positives, pattern.signed_positive_feedback_counts()),
+        (pattern.positives, pattern.signed_upvote_and_signer_counts()),
         (2, (1, 1)),
         "nobody signed it"
     );
@@ -256,7 +256,7 @@ fn only_a_candidate_is_proposed_and_only_its_decision_elevates_it() {
 fn the_least_worthy_goes_first_and_pinned_and_elevated_ones_stay() {
     let mut ledger = PatternTable::new(bounds(4, 4));
     let ids: Vec<_> = (0..4).map(|n| learn(&mut ledger, &nth(n, "a"), 0).pattern.id).collect();
-    ledger.pin(ids[0], true).unwrap();
+    ledger.set_pinned(ids[0], true).unwrap();
     elevated(&mut ledger, ids[1]);
     ledger.record_uses([(ids[2], 5, 1)]);
     let fifth = learn(&mut ledger, &nth(4, "a"), 2);
@@ -264,12 +264,12 @@ fn the_least_worthy_goes_first_and_pinned_and_elevated_ones_stay() {
     ledger.record_uses([(fifth.pattern.id, 50, 3)]);
     let sixth = learn(&mut ledger, &nth(5, "a"), 3);
     assert_eq!(sixth.evicted, [ids[2]]);
-    ledger.pin(fifth.pattern.id, true).unwrap();
-    ledger.pin(sixth.pattern.id, true).unwrap();
-    let full = ledger.learn(&nth(6, "a"), 4);
+    ledger.set_pinned(fifth.pattern.id, true).unwrap();
+    ledger.set_pinned(sixth.pattern.id, true).unwrap();
+    let full = ledger.insert_or_merge(&nth(6, "a"), 4);
     assert!(matches!(full, Err(PatternError::Full { .. })), "{full:?}");
     assert_eq!(ledger.snapshot().held.patterns, 4);
-    ledger.pin(ids[0], false).unwrap();
+    ledger.set_pinned(ids[0], false).unwrap();
     assert_eq!(learn(&mut ledger, &nth(6, "a"), 5).evicted, [ids[0]]);
 }
 
@@ -291,7 +291,7 @@ fn no_source_drives_out_another_before_its_own() {
 
 #[test]
 fn bytes_have_their_limits_too() {
-    let size = record::storage_quota_bytes("lesson 0".len(), 32);
+    let size = record::accounted_pattern_size_bytes("lesson 0".len(), 32);
     let room = PatternLimits {
         bytes_max: 3 * size,
         source_bytes_max: 2 * size,
@@ -307,7 +307,7 @@ fn bytes_have_their_limits_too() {
     }
     assert_eq!(ledger.snapshot().held, PatternCountAndSize { patterns: 3, bytes: 3 * size });
     let large = lesson(&"x".repeat(3000), &[], "c", &[1.0; 32]);
-    let refused = ledger.learn(&large, 0);
+    let refused = ledger.insert_or_merge(&large, 0);
     assert!(matches!(refused, Err(PatternError::TooLarge { .. })), "{refused:?}");
     assert_eq!(ledger.snapshot().held.patterns, 3, "nothing went for it");
 }
@@ -331,7 +331,7 @@ fn embedders_have_a_limit_and_an_empty_one_makes_room() {
     let of = |dimension: usize| lesson("x", &[], "a", &vec![1.0; dimension]);
     let ids: Vec<_> =
         (1..=EMBEDDERS_MAX).map(|it| learn(&mut ledger, &of(it), 0).pattern.id).collect();
-    let refused = ledger.learn(&of(100), 0);
+    let refused = ledger.insert_or_merge(&of(100), 0);
     assert_eq!(refused, Err(PatternError::Embedders { max: EMBEDDERS_MAX }));
     ledger.forget(ids[3]).unwrap();
     assert_eq!(learn(&mut ledger, &of(100), 0).learning, PatternSubmitOutcome::New);
@@ -373,15 +373,15 @@ proptest! {
             let id = |at: usize| ledger.snapshot().patterns().nth(at).map(|pattern| pattern.id);
             match step {
                 Step::Learn(number, source) => {
-                    let source = PatternSource::new(["a", "b", "c"][source]).unwrap();
-                    let _ = ledger.learn(&nth(number, source.as_str()), now_ms);
+                    let source = PatternSubmitterName::new(["a", "b", "c"][source]).unwrap();
+                    let _ = ledger.insert_or_merge(&nth(number, source.as_str()), now_ms);
                 }
                 Step::Feedback(at, is_positive) => if let Some(id) = id(at) {
                     ledger.apply_feedback(id, &PatternFeedback::unsigned(is_positive), now_ms).unwrap();
                 },
                 Step::Use(at) => ledger.record_uses(id(at).map(|id| (id, 1, now_ms))),
                 Step::Pin(at, is_pinned) => if let Some(id) = id(at) {
-                    ledger.pin(id, is_pinned).unwrap();
+                    ledger.set_pinned(id, is_pinned).unwrap();
                 },
                 Step::Forget(at) => if let Some(id) = id(at) {
                     ledger.forget(id).unwrap();
@@ -405,7 +405,7 @@ proptest! {
                     settled = held(&ledger);
                     let mut again = PatternTable::new(bounds(12, 7));
                     for (pattern, unit) in disk.values() {
-                        again.restore((**pattern).clone(), unit).unwrap();
+                        again.load_persisted_pattern((**pattern).clone(), unit).unwrap();
                     }
                     prop_assert_eq!(held(&again), settled.clone(), "as it is read from disk");
                 }

@@ -28,7 +28,7 @@ fn infos(identities: &[StoredIdentity]) -> Vec<IdentityInfo> {
 fn encrypted() -> (Home, Vec<IdentityInfo>) {
     let home = home();
     home.store.load_or_generate().unwrap();
-    home.store.generate(Some("work".to_owned()), true).unwrap();
+    home.store.generate_identity(Some("work".to_owned()), true).unwrap();
     let all = infos(&home.store.load_or_generate().unwrap());
     home.store.encrypt(&right()).unwrap();
     (home, all)
@@ -65,14 +65,14 @@ fn what_is_encrypted_is_read_with_the_passphrase_and_not_without() {
     assert!(store.is_encrypted().unwrap());
     let locked = store.load_or_generate().unwrap_err();
     assert!(locked.is_passphrase_error() && locked.to_string().contains("BIZRA_PASSPHRASE_FILE"));
-    assert!(matches!(store.generate(None, true), Err(KeystoreError::Locked { .. })));
+    assert!(matches!(store.generate_identity(None, true), Err(KeystoreError::Locked { .. })));
     let refused = store.unlock(&wrong()).unwrap_err();
     assert!(refused.is_passphrase_error(), "{refused}");
     assert!(refused.to_string().ends_with("keystore.key: the passphrase is wrong"), "{refused}");
     store.unlock(&right()).unwrap();
     assert_eq!(infos(&store.load_or_generate().unwrap()), all);
     // Identities generated later are encrypted too.
-    let made = store.generate(None, false).unwrap();
+    let made = store.generate_identity(None, false).unwrap();
     let found = store.identities();
     let made = found.iter().find(|identity| identity.info.node_id == made.node_id).unwrap();
     assert!(!home.content().contains(&secret_of(made)));

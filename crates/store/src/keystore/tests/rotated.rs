@@ -39,7 +39,7 @@ fn a_rotated_key_signs_no_more_and_its_record_stays() {
 fn an_identity_is_activated_and_stays_so() {
     let home = home();
     let first = home.store.load_or_generate().unwrap()[0].info.clone();
-    let spare = home.store.generate(None, false).unwrap();
+    let spare = home.store.generate_identity(None, false).unwrap();
     let activated = home.store.activate(spare.node_id).unwrap();
     assert_eq!(activated, IdentityInfo { is_active: true, ..spare.clone() });
     assert_eq!(home.store.activate(spare.node_id).unwrap(), activated, "twice is like once");
@@ -140,7 +140,7 @@ fn a_rotation_is_not_begun_where_the_active_key_is_unknown() {
 fn a_full_keystore_is_not_rotated() {
     let home = home();
     for _ in 0..IDENTITIES_MAX {
-        home.store.generate(None, false).unwrap();
+        home.store.generate_identity(None, false).unwrap();
     }
     let full = home.store.rotate(None, AT_MS);
     assert!(matches!(full, Err(KeystoreError::Full { .. })), "{full:?}");
