@@ -46,8 +46,8 @@ const TIMESTAMP_EVERY: u64 = 8;
 /// messages of 50 microseconds would delay other tasks too long.
 const YIELD_AFTER: Duration = Duration::from_micros(500);
 
-/// A supervised actor. The value holds the dependencies needed to start an incarnation; [`Actor::State`] holds the data
-/// that a restart discards.
+/// A supervised actor. The implementing type holds the dependencies needed to start an incarnation (one run of the actor,
+/// until it restarts); [`Actor::State`] holds the data that a restart discards.
 pub trait Actor: Send + Sync + Sized + 'static {
     /// Message type that the actor accepts.
     type Msg: ActorMessage;
@@ -312,8 +312,8 @@ impl ActorLiveness {
         HandlerSpawnedTaskGuard(Arc::clone(self), *last)
     }
 
-    /// Returns the oldest spawned task that is past its deadline, with its sequence number. Uninterruptible (durable)
-    /// writes come last.
+    /// Returns the oldest spawned task that is past its deadline, with its sequence number. An uncancellable write is
+    /// returned only if no other task is overdue.
     pub(crate) fn oldest_overdue_task(&self) -> Option<(u64, HandlerSpawnedTask)> {
         let (now, work) = (Instant::now(), self.lock_spawned_tasks());
         let overdue = work.1.iter().filter(|(_, work)| work.deadline < now);
@@ -335,7 +335,7 @@ impl ActorLiveness {
         self.beats.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the sequence number of the running handler, if any.
+    /// Returns the heartbeat count, which identifies the running message handler call; `None` if no handler is running.
     pub(crate) fn running_handler_seq(&self) -> Option<u64> {
         self.is_busy.load(Ordering::Acquire).then(|| self.heartbeat_count())
     }

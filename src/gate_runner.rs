@@ -23,13 +23,15 @@ use crate::actor::join_in_order;
 use crate::messages::gate_chain::BATCH_MAX;
 use crate::metrics::{GateMeter, Metrics};
 
-/// Maximum bytes evaluated inline, without a blocking thread. This much takes a few hundred microseconds.
+/// Maximum content bytes that the gates check on the calling task, without a blocking thread. This much takes a few
+/// hundred microseconds.
 const INLINE_BYTES_MAX: usize = 4 * 1024;
 
-/// Maximum inputs evaluated inline. With supplied scores, each takes a fraction of a microsecond.
+/// Maximum number of inputs that the gates check on the calling task. An input with precomputed scores takes a fraction
+/// of a microsecond.
 const INLINE_INPUTS_MAX: usize = 64;
 
-/// Content bytes after which a batch is split into another chunk, to spread large inputs over the cores.
+/// Content bytes per chunk when a batch of gate inputs is split for parallel evaluation.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Runs the gates on content. Cheap to clone; clones share the constitution and the worker permits.

@@ -84,7 +84,7 @@ pub mod actors {
     pub mod store;
 }
 
-/// Small I/O clients that a single actor uses. The large ones are crates.
+/// Small I/O adapters, each used by a single actor. Larger adapters are separate crates.
 pub mod adapters {
     pub mod constitution_file;
     pub mod mcp;

@@ -32,7 +32,7 @@ pub(crate) use inference::GenerationStats;
 pub use inference::{
     BackendAttemptLabels, BackendLabel, InferenceMeter, InferenceOutcomeLabel, TokenLabels,
 };
-pub use ledger::LedgerMeter;
+pub use ledger::UsageLedgerMeter;
 pub use models::ModelPullMeter;
 pub use patterns::PatternMeter;
 pub use preferences::{PreferenceEffectLabel, PreferenceMeter};
@@ -58,7 +58,7 @@ struct MetricsInner {
     gates: gates::GateMetrics,
     http: http::HttpMetrics,
     inference: inference::InferenceMetrics,
-    ledger: LedgerMeter,
+    ledger: UsageLedgerMeter,
     patterns: PatternMeter,
     pulls: ModelPullMeter,
     preferences: PreferenceMeter,
@@ -91,7 +91,7 @@ impl Metrics {
         let http = http::HttpMetrics::register(registry.sub_registry_with_prefix("http"));
         let inference =
             inference::InferenceMetrics::register(registry.sub_registry_with_prefix("inference"));
-        let ledger = LedgerMeter::register(registry.sub_registry_with_prefix("ledger"));
+        let ledger = UsageLedgerMeter::register(registry.sub_registry_with_prefix("ledger"));
         let patterns = PatternMeter::register(registry.sub_registry_with_prefix("pattern"));
         let preferences = preferences::register(registry);
         let proofs = proofs::EnvelopeAndAuditMetrics::register(registry);

@@ -64,10 +64,10 @@ mod start_error;
 /// Timeout of the actor calls made for the startup log and for reloads.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Duration after which the health check reports a store write as stuck. No restart can unblock one.
+/// Duration after which the health check reports a store write as stuck. Restarting an actor cannot unblock such a write.
 const WRITE_OVERDUE: Duration = Duration::from_secs(5);
 
-/// Maximum concurrent prompts sent to one peer, which rejects any beyond its own limit.
+/// Maximum concurrent inference requests sent to one peer. The peer may also reject requests beyond its own limit.
 const PEER_PARALLEL: usize = 4;
 
 /// A running node with its HTTP server. Dropping it stops it abruptly; see [`Node::shutdown`].
@@ -469,7 +469,7 @@ impl Node {
         self.http_listener.address
     }
 
-    /// Returns the node's store. An actor sees a direct write only after its next restart.
+    /// Returns the node's database. An actor sees data written directly through this handle only after the actor restarts.
     pub fn store(&self) -> &Arc<Store> {
         &self.embedded.store.0
     }

@@ -84,7 +84,7 @@ struct Supervisor {
     known: ChildCellRegistry,
     /// Signalled when all children have started.
     ready: Arc<watch::Sender<bool>>,
-    /// Receives the exit reason. Set only for the root supervisor.
+    /// Channel on which the supervisor publishes why it exited. Set only for the root supervisor.
     exit: Option<Arc<watch::Sender<Option<RootSupervisorExit>>>>,
 }
 
@@ -223,7 +223,7 @@ impl Supervisor {
         tokio::spawn(async move {
             finish(match tokio::time::timeout(limit, launching).await {
                 Ok(launched) => launched.map_err(|failure| root::error_message(&*failure)),
-                Err(_) => Err(format!("did not start within {} s", limit.as_secs_f32())),
+                Err(_) => Err(format!("actor did not start within {} s", limit.as_secs_f32())),
             });
         });
     }

@@ -123,7 +123,8 @@ struct AgentRuntime {
     /// Most recent kill requests from other members, as (peer id, agent id).
     kills: Mutex<VecDeque<(String, String)>>,
     turns: Semaphore,
-    /// Limits visiting agents to half of the concurrent turns, so that they cannot starve local agents.
+    /// Limits WebAssembly agents visiting from other nodes to half of the concurrent invocations (turns), so that they
+    /// cannot starve this node's own agents.
     visitor_turns: Semaphore,
     web: WebPageFetcher,
     servers: HashMap<String, McpServer>,
@@ -160,8 +161,8 @@ impl AgentsActor {
 impl Actor for AgentsActor {
     type Msg = AgentsMsg;
     type State = AgentsActorState;
-    /// Mailbox size. Large because a message holds its slot for an agent's whole turn, and a kill request must still
-    /// fit.
+    /// Mailbox capacity. Large because a message counts against it until the agent invocation that it triggers has
+    /// finished, and a kill request must still fit.
     const MAILBOX_CAPACITY: usize = 512;
 
     async fn start(&self) -> Result<Self::State, ActorError> {
@@ -471,7 +472,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Runs a turn in the agent's sandbox. After a crash, retries from the checkpoint in a new sandbox.
+    /// Runs one invocation (turn) of a WebAssembly agent in its sandbox process. After a crash, retries from the agent's
+    /// last saved state in a new process.
     async fn run_turn_in_sandbox(
         self: &Arc<Self>,
         record: &Arc<AgentRecord>,

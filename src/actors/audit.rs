@@ -64,7 +64,7 @@ impl Actor for AuditActor {
         Ok(())
     }
 
-    /// Closes the log on an ordered stop. Recorded entries are already on disk.
+    /// Closes the audit log if the supervisor requested the stop. Recorded entries are already on disk.
     async fn stop(&self, (): &mut (), is_supervisor_requested: bool) {
         if is_supervisor_requested {
             let log = Arc::clone(&self.log);

@@ -102,8 +102,8 @@ struct ProposalObjection {
 /// Per-incarnation state of the consensus actor.
 #[derive(Debug)]
 pub struct ConsensusActorState {
-    /// Height of the last single-node decision, locked while the next is made. The store accepts only the next height,
-    /// even from work of an earlier incarnation.
+    /// Height (number) of the last proposal decision that this node made alone, locked while the next is made. The store
+    /// accepts only consecutive heights, which also guards against writes begun before an actor restart.
     last_height: Arc<Mutex<u64>>,
     driver: AbortOnDropHandle<Result<(), ActorError>>,
 }
@@ -347,7 +347,7 @@ impl ConsensusActor {
             .ok_or_else(|| unavailable_error("the proposal record is no longer stored"))
     }
 
-    /// Sends a command to the driver, retrying with the next incarnation's driver if this one stops.
+    /// Sends a command to the consensus driver task. If that task stops, retries with the one that the restarted actor spawns.
     async fn call_driver<T>(
         &self,
         deadline: Deadline,
@@ -388,7 +388,8 @@ impl ConsensusActor {
         }
     }
 
-    /// Runs the local gates on the patterns that a member sent. Only validators can trigger this work.
+    /// Runs this node's gates on the patterns proposed in `transactions`. Fails without running them unless `sender` is a
+    /// validator.
     async fn check_transactions(
         &self,
         sender: PublicKey,

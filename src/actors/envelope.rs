@@ -51,7 +51,7 @@ const LARGE_BYTES: usize = 16 << 10;
 /// Maximum attempts to sign an envelope. Signing is retried if a user changes the active key in the meantime.
 const SIGN_ATTEMPTS_MAX: usize = 3;
 
-/// Number of a conversation's latest turns among which a retried envelope is recognized.
+/// Number of a conversation's latest turns that are searched for an envelope's id, so that a retry keeps its turn number.
 const RETRIED_TURNS_MAX: usize = 64;
 
 /// Timeout for fetching the active key from the identity actor at startup. On timeout, the first envelope fetches it.

@@ -53,7 +53,7 @@ pub struct GossipActor {
     pub store: Arc<Store>,
     /// Publishes the network handle and the roster to other actors.
     pub membership: MembershipWatchSender,
-    /// Backend slots of the router, each of which can hold one member that serves models.
+    /// Placeholder backends of the inference router, each of which can be assigned one member that serves models.
     pub peer_slots: Vec<PeerRoutingEntry>,
     /// Backend for the node's own models, which spot-check the answers of other members.
     pub edge: Addr<BackendMsg>,

@@ -75,11 +75,11 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// remaining time, capped at this value.
 const DEADLINE_RESERVE_MAX: Duration = Duration::from_secs(5);
 
-/// Delay after a restart for requests that had not started streaming, so that interrupted streams get their slots back
-/// first.
+/// Delay after a router restart for requests that had not started streaming, so that interrupted streams are admitted to
+/// the backends first.
 const REQUEUE_DELAY: Duration = Duration::from_millis(5);
 
-/// Backend that the router can send requests to, named after its address. Several backends may serve one tier.
+/// Backend that the router can send requests to, whose name is taken from `addr`. Several backends may serve one tier.
 #[derive(Clone, Debug)]
 pub struct Backend {
     /// Backend kind, such as `edge` or `ollama`.
@@ -131,7 +131,8 @@ impl BackendAddr {
         }
     }
 
-    /// Whether `name` refers to this backend. Members are named by node id, since their peer slots change on restart.
+    /// Whether `name` refers to this backend. A federation member is named by its node id, since its position among the
+    /// router's backends changes on restart.
     fn has_name(&self, name: &str) -> bool {
         match self {
             Self::Actor(addr) => addr.name().as_str() == name,
@@ -288,7 +289,7 @@ pub struct InferenceRouterActor {
     rules: RoutingRules,
     metrics: Metrics,
     events: Option<EventBus>,
-    /// Store of the answer log. Requests are refused while it is not writable.
+    /// Database that holds the envelope log. Inference requests are refused while it is not writable.
     store: Option<Arc<Store>>,
     accounts: ClientAccounts,
     /// Concurrency limit of the first backend, if it can change at runtime.

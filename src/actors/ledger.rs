@@ -20,24 +20,25 @@ use tokio::sync::Mutex;
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::ledger::{
-    ApiKeyStatus, CreatedApiKey, LedgerError, LedgerMsg, MemberBalance, UsageReport, UsageReportRow,
+    ApiKeyStatus, CreatedApiKey, LedgerMsg, MemberBalance, UsageLedgerError, UsageReport,
+    UsageReportRow,
 };
-use crate::metrics::LedgerMeter;
+use crate::metrics::UsageLedgerMeter;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "ledger";
 
-/// Actor that manages API keys and reads the usage ledger.
+/// Actor that manages API keys and reads the stored token usage records.
 #[derive(Clone, Debug)]
 pub struct LedgerActor {
     /// Active API keys and their token budgets.
     pub accounts: ClientAccounts,
-    /// Persists the keys and the usage ledger.
+    /// Database that holds the API keys and the token usage records.
     pub store: Arc<Store>,
     /// Provides the names of federation members.
     pub membership: MembershipWatchSender,
     /// Usage metrics per API key or member.
-    pub meter: LedgerMeter,
+    pub meter: UsageLedgerMeter,
     /// Serializes changes to API keys, also across actor restarts, so that disk and memory stay consistent.
     pub write_lock: Arc<Mutex<()>>,
 }
@@ -105,7 +106,7 @@ impl LedgerActor {
         &self,
         name: String,
         limits: ApiKeyLimits,
-    ) -> Result<CreatedApiKey, LedgerError> {
+    ) -> Result<CreatedApiKey, UsageLedgerError> {
         let mut drawn = [0; 24];
         getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
@@ -125,14 +126,14 @@ impl LedgerActor {
         &self,
         name: &str,
         edit: impl FnOnce(&mut StoredApiKey),
-    ) -> Result<ApiKeyStatus, LedgerError> {
+    ) -> Result<ApiKeyStatus, UsageLedgerError> {
         let _changing = self.write_lock.lock().await;
         let mut key = self.accounts.budgets().key(name)?.clone();
         edit(&mut key);
         self.persist_api_key(key).await
     }
 
-    async fn persist_api_key(&self, key: StoredApiKey) -> Result<ApiKeyStatus, LedgerError> {
+    async fn persist_api_key(&self, key: StoredApiKey) -> Result<ApiKeyStatus, UsageLedgerError> {
         self.accounts.budgets().validate_key(&key)?;
         let mut batch = KeyValueWriteBatch::default();
         batch.put(KeyValueTable::Keys, &key.name, &key);
@@ -141,7 +142,7 @@ impl LedgerActor {
         Ok(self.accounts.key_status(key))
     }
 
-    async fn revoke_api_key_by_name(&self, name: &str) -> Result<ApiKeyStatus, LedgerError> {
+    async fn revoke_api_key_by_name(&self, name: &str) -> Result<ApiKeyStatus, UsageLedgerError> {
         let _changing = self.write_lock.lock().await;
         let key = self.accounts.budgets().key(name)?.clone();
         self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
@@ -212,6 +213,6 @@ impl LedgerActor {
     }
 }
 
-fn ledger_unavailable_error(error: impl ToString) -> LedgerError {
-    LedgerError::Unavailable(error.to_string())
+fn ledger_unavailable_error(error: impl ToString) -> UsageLedgerError {
+    UsageLedgerError::Unavailable(error.to_string())
 }

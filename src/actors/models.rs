@@ -44,7 +44,7 @@ pub const NAME: &str = "models";
 pub struct ModelsActor {
     store: ModelStore,
     catalogue: Arc<ModelCatalogue>,
-    /// Hugging Face Hub client, or the reason why its URL is unusable, which is returned on every pull.
+    /// Hugging Face Hub client, or, if the hub's URL is unusable, the error message that every model download returns.
     hub: Result<HubClient, String>,
     work: Arc<PullTasks>,
 }
@@ -217,7 +217,8 @@ impl PullTasks {
         }
     }
 
-    /// Locks the pull table. Poisoning is ignored: it holds plain values, which a panic leaves consistent.
+    /// Locks the table of model downloads. Lock poisoning is ignored: the table holds plain values, which a panic leaves
+    /// consistent.
     fn pulls(&self) -> MutexGuard<'_, PullTracker> {
         self.pulls.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -327,7 +328,7 @@ fn to_models_error(error: ModelStoreError) -> ModelStoreOperationError {
     }
 }
 
-/// Runs blocking `work` and replies with its result. Sets its stop flag on cancellation or at the deadline.
+/// Runs blocking `work` and replies with its result. The stop flag passed to `work` is set on cancellation or at the deadline.
 async fn run_blocking_and_reply<T: Send + 'static>(
     mut reply: Reply<Result<T, ModelStoreOperationError>>,
     deadline: Deadline,
@@ -396,7 +397,7 @@ impl Actor for ModelsActor {
         Ok(())
     }
 
-    /// Cancels open pulls on node shutdown. Partial downloads stay on disk.
+    /// Cancels unfinished model downloads on node shutdown. Partial downloads stay on disk.
     async fn stop(
         &self,
         ModelsActorState(this): &mut ModelsActorState,

@@ -38,8 +38,8 @@ use crate::messages::pattern_memory::{
 /// Actor name in the supervision tree.
 pub const NAME: &str = "pattern-memory";
 
-/// Interval of background maintenance: flushing recall counts (at most this much is lost if the process is killed) and
-/// polling pending proposals.
+/// Interval of background maintenance: persisting the patterns' search hit counts and polling pending proposals. A killed
+/// process loses at most one interval's hits.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for looking up a proposal's outcome in the consensus actor.
@@ -52,7 +52,7 @@ const PROPOSAL_LOST_AFTER: Duration = Duration::from_secs(60);
 /// to the validators for elevation (approval).
 #[derive(Clone, Debug)]
 pub struct PatternMemoryActor {
-    /// In-memory patterns. Each incarnation reloads them from the store.
+    /// In-memory pattern index, reloaded from the database each time the actor starts.
     pub service: Arc<PatternService>,
     /// Identity actor, which provides this node's id for proposals.
     pub identity: Addr<IdentityMsg>,
@@ -67,7 +67,7 @@ impl Actor for PatternMemoryActor {
     /// Mailbox capacity in messages: about 50 ms of batched commits, and enough for one search (up to 3 ms each) from
     /// every concurrent HTTP request.
     const MAILBOX_CAPACITY: usize = 256;
-    /// Background maintenance task, aborted with the incarnation.
+    /// Background maintenance task, aborted when the actor stops or restarts.
     type State = AbortOnDropHandle<()>;
 
     async fn start(&self) -> Result<Self::State, ActorError> {
@@ -234,7 +234,7 @@ impl PatternMemoryActor {
         Ok(self.consensus.find(deadline, id).await.map_err(unavailable_error)??)
     }
 
-    /// Periodically flushes recall counts and polls pending proposals. Never returns.
+    /// Periodically persists the patterns' search hit counts and polls pending consensus proposals. Never returns.
     async fn maintenance_loop(self) {
         let mut ticks = interval(MAINTENANCE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

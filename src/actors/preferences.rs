@@ -19,10 +19,10 @@ use crate::metrics::{Metrics, PreferenceMeter};
 /// Actor name in the supervision tree.
 pub const NAME: &str = "preferences";
 
-/// Actor that records and renders user preferences.
+/// Actor that stores user preferences and renders them as text for system prompts.
 #[derive(Clone, Debug)]
 pub struct PreferencesActor {
-    /// Persists the preferences; shared by all incarnations.
+    /// Database that holds the preferences; kept across actor restarts.
     pub store: Arc<Store>,
     /// Limits on the number of users with stored preferences, and on their notes.
     pub bounds: PreferenceLimits,

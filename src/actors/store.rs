@@ -11,10 +11,10 @@ use crate::messages::store::StoreMsg;
 /// Actor name in the supervision tree.
 pub const NAME: &str = "store";
 
-/// Actor that owns the store's writer thread.
+/// Actor that owns the database's writer thread.
 #[derive(Clone, Debug)]
 pub struct StoreActor {
-    /// Open database. Readers use it directly and are unaffected by a restart.
+    /// Open database. Readers use it directly and are unaffected when this actor restarts.
     pub store: Arc<Store>,
 }
 

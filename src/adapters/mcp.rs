@@ -22,10 +22,10 @@ use tokio::process::{Child, Command};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// Maximum number of pages of the tool list.
+/// Maximum number of pages fetched from an MCP server's paginated tool list.
 const PAGES_MAX: usize = 16;
 
-/// Timeout for a server to start and list its tools.
+/// Timeout for an MCP server to start and list its tools.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Client for one MCP server. Connects lazily, reconnects after a failure, and sends one call at a time.
@@ -49,7 +49,7 @@ impl McpServer {
         Self { config, session: Mutex::default(), tools: ArcSwapOption::empty() }
     }
 
-    /// Returns the tools that the server listed on the last connection, connecting first if there was none.
+    /// Returns the tools that the server listed on the last connection, connecting first if no list is cached.
     ///
     /// # Errors
     /// When the server fails to start or is unreachable.

@@ -41,7 +41,7 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum bytes read from the collector's response, which is short on success.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
-/// Tracer provider. One per process, like the subscriber.
+/// Tracer provider. One per process, like the global `tracing` subscriber.
 static TRACER_PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
 /// Whether trace export is enabled.

@@ -15,10 +15,11 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum bytes of text extracted from one PDF: about 250,000 tokens.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum cached results. An agent resends each PDF with every turn, and must get the same text for its prompt cache.
+/// Maximum cached PDF extraction results. A coding agent resends each PDF with every request, and the backend's prompt
+/// cache hits only if the extracted text stays the same.
 const CACHED_MAX: usize = 128;
 
-/// Maximum concurrent extractions. Each client gets at most one.
+/// Maximum concurrent PDF text extraction processes. Each client gets at most one.
 const PROCESSES_MAX: usize = 2;
 
 /// Extracted text of a PDF, or the reason why extraction failed.
@@ -45,7 +46,7 @@ impl Default for PdfReader {
 }
 
 impl PdfReader {
-    /// Extracts the text layer of `pdf`, truncated at 1 MiB with a note. Dropping the future kills the process.
+    /// Extracts the text layer of `pdf`, truncated at 1 MiB with a note. Dropping the future kills the extraction subprocess.
     ///
     /// # Errors
     /// When the file is damaged, encrypted or only images, or its extraction exceeds a limit.

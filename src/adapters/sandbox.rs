@@ -34,10 +34,10 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// invocation.
 const FROZEN_AFTER: Duration = Duration::from_secs(5);
 
-/// Timeout for compiling one component: forty times what one with a Python interpreter takes.
+/// Timeout for compiling a WebAssembly component: forty times the compile time of one that embeds a Python interpreter.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum bytes of standard error included in the exit reason.
+/// Maximum bytes of a sandbox process's standard error that are included in its reported exit reason.
 const STDERR_BYTES_MAX: u64 = 300;
 
 /// Path and modification time of a file, for detecting that it changed.
@@ -57,7 +57,7 @@ impl SandboxBinaryLocator {
         Self { configured, probed: Mutex::default() }
     }
 
-    /// Returns the path of a working binary. Searches on every call, so installing it needs no restart.
+    /// Returns the path of a working `bizra-sandbox` binary. Searches on every call, so installing it needs no restart.
     ///
     /// # Errors
     /// [`AgentError::NoSandbox`] with the install command if it is missing, outdated or broken;
@@ -126,7 +126,7 @@ fn spawn_error(error: io::Error) -> AgentError {
     AgentError::Unavailable(format!("cannot start {PROGRAM}: {error}"))
 }
 
-/// Exit of a sandbox process.
+/// Reason and time of a sandbox process's exit.
 #[derive(Debug)]
 pub struct SandboxExit {
     code: Option<i32>,

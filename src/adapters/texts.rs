@@ -14,13 +14,13 @@ use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
 use tokio::sync::OnceCell;
 
-/// Maximum size of a file or page, in bytes.
+/// Maximum size of a text file or web page that is read, in bytes.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Maximum number of files and subdirectories in a directory tree.
+/// Maximum number of files and subdirectories in a directory tree that is listed.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Timeout for fetching a whole page.
+/// Timeout for fetching a whole web page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Lists the sorted relative paths of the files that [`read_text_file`] accepts.
@@ -99,7 +99,7 @@ fn is_public_ip(address: IpAddr) -> bool {
     }
 }
 
-/// HTTP client for web pages. Does not follow redirects, which could lead to a host that is not granted.
+/// HTTP client for web pages. Does not follow redirects, which could lead to a host that the WebAssembly agent may not access.
 #[derive(Debug, Default)]
 pub struct WebPageFetcher(OnceCell<Client>);
 

@@ -70,7 +70,7 @@ pub(super) struct ActorTreeEntry {
     state: &'static str,
     /// Number of times the actor has been started.
     incarnation: u64,
-    /// Seconds since this incarnation started; null if the actor is not running.
+    /// Seconds since the actor last started; null if the actor is not running.
     #[schema(minimum = 0, required)]
     uptime_seconds: Option<f64>,
     /// Number of times the supervisor has restarted the actor.
@@ -95,7 +95,7 @@ pub(super) struct ActorTreeEntry {
     /// Supervised actors, in start order.
     #[schema(no_recursion)]
     children: Vec<ActorTreeEntry>,
-    /// Number of pending calls to this actor, by calling actor.
+    /// Number of pending calls to this actor, keyed by the name of the actor that made them.
     callers: BTreeMap<String, usize>,
     /// Child processes (inference engines, sandboxes) and WebAssembly agents that the actor owns, each named
     /// `ACTOR:NAME`. An engine that has exited is `stopped` until the next request for its model.
@@ -218,7 +218,8 @@ pub(super) struct InjectFaultResponse {
 /// Injects a fault into an actor.
 ///
 /// The supervisor restarts the actor. Kinds other than `error` return 403 unless fault injection is enabled in the
-/// configuration (`chaos.enabled`). For an engine, the process is killed; it cannot be frozen.
+/// configuration (`chaos.enabled`). If the target is an inference engine, its process is killed; freezing an engine is
+/// not supported.
 #[utoipa::path(
     post,
     path = "/api/v1/actors/{name}/stop",

@@ -81,7 +81,7 @@ pub(super) struct AgentSummary {
     id: String,
     /// Name given by the agent's owner.
     name: String,
-    /// Whether the agent is here, migrating or terminated. `in_doubt` means that the destination node has not yet
+    /// Whether the agent is on this node, migrating or terminated. `in_doubt` means that the destination node has not yet
     /// confirmed that it received the agent.
     #[schema(pattern = "^(here|leaving|in_doubt|away|done|ended)$")]
     state: &'static str,
@@ -114,7 +114,7 @@ impl AgentSummary {
     }
 }
 
-/// An agent with its log and outcome.
+/// A WebAssembly agent with its log and outcome.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct AgentDetails {
     /// Identity and location of the agent.
@@ -173,7 +173,7 @@ pub(super) async fn run(
     Ok(details_response(&*app.handles.agents.launch(deadline, Box::new(new)).await??))
 }
 
-/// The agents known to the node.
+/// The WebAssembly agents known to the node.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct AgentList {
     /// Agents, oldest first, including the last 256 that have terminated or migrated away.
@@ -217,14 +217,14 @@ pub(super) async fn get_agent_details(
     Ok(details_response(&*app.handles.agents.find(deadline, agent?.0).await??))
 }
 
-/// A message for an agent.
+/// A message for a WebAssembly agent.
 #[derive(Debug, Deserialize, ToSchema)]
 pub(super) struct AgentMessage {
     /// Message text, at most 64 KiB.
     text: String,
 }
 
-/// An agent's reply to a message.
+/// A WebAssembly agent's reply to a message.
 #[derive(Debug, Serialize, ToSchema)]
 pub(super) struct AgentAnswer {
     /// Reply text; null if the agent did not reply.

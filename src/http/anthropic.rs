@@ -469,11 +469,11 @@ struct AnthropicEncoder {
     prompt_tokens: usize,
     /// Whether reasoning is included in the response.
     has_thoughts: bool,
-    /// Type of the open content block.
+    /// Type of the content block that is currently being streamed, if any.
     open: Option<&'static str>,
     /// Number of content blocks closed so far, which is also the index of the open one.
     blocks: usize,
-    /// A backend's signature for the open block of reasoning.
+    /// A backend's signature for the reasoning block that is currently being streamed.
     signature: Option<Value>,
 }
 

@@ -115,7 +115,7 @@ impl AppState {
         &self.0.pdfs
     }
 
-    /// Checks that the caller may use an endpoint of this class, and counts invalid tokens.
+    /// Checks that the caller may use an endpoint of the given access class, and counts invalid tokens.
     ///
     /// # Errors
     /// 401 if a required token is missing or invalid, 429 after too many invalid tokens.
@@ -258,8 +258,8 @@ impl FromRequestParts<AppState> for IdentifiedClient {
     }
 }
 
-/// Extractor for whether the caller may see internal diagnostics: it has the node's bearer token, or is local and sends
-/// no API key.
+/// Extractor for whether the caller may see internal diagnostics: it sends no API key, and either has the node's bearer
+/// token or needs none for read-only endpoints.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaySeeDiagnostics(pub(super) bool);
 

@@ -41,7 +41,7 @@ pub(super) fn new_audit_entry(
     }
 }
 
-/// HTTP method and route that revoke an API key. This call proceeds even if a full disk prevents its audit record.
+/// HTTP method and route that revoke an API key. Revocation proceeds even if a full disk prevents writing its audit record.
 const REVOCATION: (&str, &str) = ("DELETE", "/api/v1/keys/{name}");
 
 /// Writes the call to the audit log. The call may proceed only if this succeeds.

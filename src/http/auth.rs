@@ -25,7 +25,7 @@ pub enum AccessClass {
     Open,
     /// Read-only endpoints. Responses are compressed, so they must not contain secrets.
     Read,
-    /// Endpoints that do work, such as inference. The body is read before the timeout starts.
+    /// Endpoints that do work, such as inference. The request body is read before the handler's timeout starts.
     Act,
     /// Administrative endpoints, such as signing and fault injection. Each call is written to the audit log first.
     Privileged,
@@ -79,7 +79,7 @@ impl TokenAuthPolicy {
         }
     }
 
-    /// Checks that the caller may use an endpoint of this class.
+    /// Checks that the caller may use an endpoint of the given access class.
     ///
     /// # Errors
     /// 401 if a required token is missing or invalid.
@@ -102,7 +102,7 @@ impl TokenAuthPolicy {
         })
     }
 
-    /// Whether this caller needs the token for an endpoint of this class.
+    /// Whether this caller needs the node's bearer token for an endpoint of the given access class.
     pub(super) fn caller_needs_token(
         &self,
         class: AccessClass,
@@ -115,7 +115,7 @@ impl TokenAuthPolicy {
         )
     }
 
-    /// Checks that the request has the token, regardless of the caller's locality.
+    /// Checks that the request has the node's bearer token, even if the caller is on this machine.
     ///
     /// # Errors
     /// 401 if the token is missing or invalid.
@@ -218,8 +218,8 @@ impl CallerNetworkLocation {
     }
 }
 
-/// Determines the caller's locality. Forwarding headers on a loopback connection mean that a local proxy relays a
-/// caller who may be anywhere. A caller without an address counts as remote.
+/// Determines whether the caller is on this machine, behind a proxy on it, or remote. Forwarding headers on a loopback
+/// connection mean that a local proxy relays a caller who may be anywhere. A caller without an address counts as remote.
 pub(super) fn classify_caller_location(
     peer: Option<PeerAddr>,
     headers: &HeaderMap,

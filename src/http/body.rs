@@ -26,7 +26,8 @@ use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
 use crate::http::limits::HttpLimits;
 
-/// Maximum number of JSON values in a body, which is as many as fit in 1 MiB. Each takes about 100 bytes once parsed.
+/// Maximum number of JSON values in a request body of any size: as many as 1 MiB of JSON text can hold. Each takes about
+/// 100 bytes once parsed.
 const VALUES_MAX: usize = 1 << 19;
 
 /// Size in bytes above which a body is parsed on a blocking thread and its values are counted.
@@ -331,8 +332,8 @@ pub(super) fn deserialize_request_body<T: DeserializeOwned>(
     deserialize_value(&value)
 }
 
-/// Parses strict I-JSON. Allows two more nesting levels than a signed payload, which may be wrapped in an envelope and
-/// that in a request.
+/// Parses strict I-JSON. Allows two more nesting levels than a signed payload may have, since a request may contain an
+/// envelope that contains the payload.
 ///
 /// # Errors
 /// If the input is not I-JSON.

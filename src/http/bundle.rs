@@ -33,11 +33,12 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Parts of a bundle that the node does not store.
+/// Original request and response of an answer, which supply the parts of its proof bundle that the node does not store.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(examples(json!({ "request": { "prompt": "The function returns" } })))]
 pub(super) struct BundleRequest {
-    /// Body of the request that was answered, of any API. Without it, the bundle has no question.
+    /// Body of the request that was answered, in any supported API format. Without it, the bundle omits the question (the
+    /// messages, tools and required format).
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     request: Value,
@@ -142,7 +143,7 @@ fn bundle_from_log_entry(logged: LoggedEnvelope) -> Option<Bundle> {
     Some(Bundle { salt: logged.salt, text, envelope, ..Bundle::default() })
 }
 
-/// Reads the bundle from a client's copy of the response to the `logged` answer.
+/// Verifies a client's copy of a response and extracts its proof bundle. Fails unless it holds the envelope `logged`.
 async fn verify_bundle_from_response(
     response: &Value,
     logged: &LoggedEnvelope,
@@ -168,8 +169,8 @@ async fn verify_bundle_from_response(
     Ok(Bundle { question: None, salt: bundle.salt.or(logged.salt), ..bundle })
 }
 
-/// Adds the log proof, with the key rotations that lead to the key that signs it. After a switch to an unrelated key
-/// there are none, and a proof would only make the bundle invalid.
+/// Adds to `bundle` the transparency log's inclusion proof, and the key rotations from the envelope's signing key to the
+/// active key. If no rotations link the two keys, the proof is omitted, since it would make the bundle invalid.
 async fn with_log_proof(
     app: &AppState,
     deadline: Deadline,

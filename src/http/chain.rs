@@ -50,7 +50,7 @@ async fn status(
     Ok(Json(app.handles.consensus.status(deadline).await??))
 }
 
-/// Query parameters for listing blocks.
+/// Query parameters for listing committed consensus blocks.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct BlocksQuery {
@@ -68,7 +68,7 @@ struct BlockPage {
     blocks: Vec<CommittedBlock>,
 }
 
-/// Lists committed blocks.
+/// Lists the blocks that the federation's consensus has committed.
 #[utoipa::path(
     get,
     path = "/api/v1/federation/blocks",

@@ -56,7 +56,7 @@ pub(super) struct ConstitutionResponse {
     ihsan_target: Score,
     /// Minimum signal-to-noise score to pass.
     snr_threshold: Score,
-    /// Maximum harm score to pass. A higher score is a veto, regardless of the other scores.
+    /// Maximum harm score to pass. Content with a higher score fails, regardless of its other scores.
     harm_ceiling: Score,
     /// Settings of the meaning gate, which has a classifier model answer questions about each prompt and answer; absent
     /// if there are no questions.

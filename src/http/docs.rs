@@ -35,8 +35,8 @@ const START: (&str, &str) = ("start.js", include_str!("docs/start.js"));
 /// Names of the static files that the Swagger UI page loads.
 pub(super) const FILES: [&str; 3] = ["swagger-ui.css", "swagger-ui-bundle.js", START.0];
 
-/// Content Security Policy of the page: only the node's own files, and the images and styles embedded in them. Scripts
-/// on this origin can call the node with the visitor's privileges, so nothing is loaded from or sent to other origins.
+/// Content Security Policy of the Swagger UI page: only the node's own files, and the images and styles embedded in them.
+/// Scripts on this origin can call the node with the visitor's privileges, so nothing is loaded from or sent to other origins.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",

@@ -34,7 +34,7 @@ impl ExtractedPdfTexts {
         Self::extract_from_body(body, app.pdf_reader(), *client).await
     }
 
-    /// As [`Self::extract_from_request`], for a body that is not being served.
+    /// As [`Self::extract_from_request`], for the body of an earlier request, which is parsed but not answered.
     pub(super) async fn extract_from_body(
         body: &Value,
         reader: &PdfReader,

@@ -196,8 +196,8 @@ fn now_ms() -> Result<i64, ApiError> {
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct VerifyEnvelopeQuery {
-    /// Whether to also record the nonce, so that the envelope is accepted only once. Requires the token. Default:
-    /// false.
+    /// Whether to also record the nonce, so that the envelope is accepted only once. Requires the node's bearer token.
+    /// Default: false.
     #[param(nullable = false)]
     consume: Option<bool>,
     /// Whether an envelope past its `ttl` is invalid. Pass false to verify a stored answer. Default: true, and always

@@ -34,7 +34,7 @@ pub(super) const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-
 /// unlikely to do better, and generation is expensive.
 const FORMAT_NOT_KEPT: &str = "FORMAT_NOT_KEPT";
 
-/// An HTTP error response. The router's outermost layer renders it, with the request id, as `{"error", "code",
+/// An HTTP error response. The outermost HTTP middleware renders it, with the request id, as `{"error", "code",
 /// "details", "request_id"}`.
 #[derive(Clone, Debug)]
 pub struct ApiError(Box<ApiErrorInner>);

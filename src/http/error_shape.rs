@@ -9,7 +9,7 @@ use crate::http::error::ApiError;
 /// JSON format of an error body, which depends on the API that was called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ErrorFormat {
-    /// The node's native format, used for all other paths.
+    /// The node's native error format, used for paths outside the OpenAI, Anthropic and Ollama APIs.
     Native,
     /// `{"error":{"message","type","param","code"}}`, used under `/v1`.
     OpenAi,
@@ -23,13 +23,13 @@ impl ErrorFormat {
     /// All error formats.
     pub(super) const ALL: [Self; 4] = [Self::Native, Self::OpenAi, Self::Anthropic, Self::Ollama];
 
-    /// Returns the format set in the request's extensions, or else the one for its path.
+    /// Returns the error format set in the request's extensions, or else the one for its path.
     pub(super) fn of(request: &Request) -> Self {
         let carried = request.extensions().get::<Self>().copied();
         carried.unwrap_or_else(|| Self::of_path(request.uri().path()))
     }
 
-    /// Returns the format for a request path.
+    /// Returns the error body format for a request path.
     pub(super) fn of_path(path: &str) -> Self {
         let is_below = |root: &str| {
             path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

@@ -168,8 +168,8 @@ pub(super) async fn peers(
     Ok(Json(PeerListResponse { peers: hide_evidence_from_anonymous(client, view.peers) }))
 }
 
-/// Removes the evidence of misbehavior from each peer's entry if the client is anonymous, because it contains a user's
-/// answer.
+/// Removes the evidence of misbehavior from each peer's entry if the client is anonymous, because the evidence contains
+/// an answer generated for a user.
 fn hide_evidence_from_anonymous(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
     if client == ClientIdentity::Anonymous {
         peers.iter_mut().for_each(|peer| peer.evidence = None);
@@ -329,8 +329,8 @@ pub(super) async fn reset_reputation(
 
 /// Blocks another member on this node.
 ///
-/// This node then neither sends nor serves requests to it, in any protocol. Blocking needs no role or quorum, even for
-/// a validator.
+/// This node then neither sends requests to that member nor serves its requests, in any protocol. Blocking needs no role
+/// or quorum, even for a validator.
 #[utoipa::path(
     post,
     path = "/api/v1/federation/peers/{id}/block",
@@ -416,7 +416,7 @@ impl From<FederationError> for ApiError {
     "content": "Ask before you act.",
 })))]
 pub(super) struct ProposeRequest {
-    /// Pattern id.
+    /// Id of the proposed pattern.
     #[schema(
         min_length = 1,
         pattern = "^[A-Za-z0-9._:-]+$",

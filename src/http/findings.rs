@@ -42,7 +42,7 @@ async fn list(
     Ok(Json(app.handles.hunter.findings(deadline).await?))
 }
 
-/// Events on the node around its most recent failure, to help find the cause.
+/// Events that occurred shortly before or after the node's most recent failure, to help find the cause.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Explanation, examples(json!({ "chain": [] })))]
 struct LastFailureExplanation {

@@ -24,8 +24,8 @@ use crate::http::{stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::SealedAnswer;
 
-/// Response header with the id of the answer's envelope. Every client exposes headers before the answer is complete,
-/// and some drop body fields that their own API does not define.
+/// Response header with the id of the answer's envelope. Client libraries expose headers before the answer is complete,
+/// whereas some drop body fields that their own API does not define.
 const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope");
 
 /// Request headers in which clients name their conversation: Claude Code, Codex (two spellings), and any other client.

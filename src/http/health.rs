@@ -49,7 +49,7 @@ const ACTOR_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// that the actors are queried at most ten times per second.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(100);
 
-/// Generic reason returned to remote callers without the token.
+/// Generic message that replaces the reason for a failed health check if a remote caller lacks the node's bearer token.
 const REDACTED_REASON: &str = "the node is unavailable; send the node's token to see the reason";
 
 /// Health report of the node.

@@ -111,11 +111,11 @@ impl UnreadableContentSubstitutions {
 pub(super) enum MessageContentOrigin {
     /// The user's message that is being answered.
     NewInput,
-    /// A message of this role other than the user's newest one.
+    /// Any message except the user message that is being answered. Holds the message's role.
     Earlier(Role),
 }
 
-/// Returns the index of the new user message, given the roles of all messages.
+/// Returns the index of the user message to be answered: the last non-system message, if it is from the user.
 pub(super) fn trailing_user_message_index<'r>(
     roles: impl Iterator<Item = &'r str>,
 ) -> Option<usize> {
@@ -176,7 +176,7 @@ pub(super) struct ChatHistoryBuilder<'r> {
     /// Images of the latest tool results. Chat templates accept images only from users, so they go into the next user
     /// message.
     tool_images: Vec<Image>,
-    /// Whether the user's new message has an image.
+    /// Whether the user message that is being answered has an image.
     has_new_image: bool,
     expanded_bytes: usize,
     pub(super) substitutions: UnreadableContentSubstitutions,
@@ -196,10 +196,10 @@ impl<'r> ChatHistoryBuilder<'r> {
     }
 
     /// Parses message content, a string or a list of parts, at the JSON path `json_path`. `null` is empty content, except
-    /// in new input.
+    /// in the user message that is being answered.
     ///
     /// # Errors
-    /// 400 with the JSON path for unsupported new input.
+    /// 400 with the JSON path if the user message that is being answered has unsupported content.
     pub(super) fn parse_content(
         &mut self,
         value: Value,
@@ -325,7 +325,7 @@ impl<'r> ChatHistoryBuilder<'r> {
                 self.count_expanded_bytes_against_limit(0, json_path)?;
                 let tool = self.tools.iter().find(|it| part["tool_name"] == it.name);
                 let Tool { name, description, parameters } = tool.ok_or_else(|| {
-                    invalid_field(json_path, "the request does not define this tool")
+                    invalid_field(json_path, "the referenced tool is not in `tools`")
                 })?;
                 let definition =
                     json!({ "name": name, "description": description, "parameters": parameters });
@@ -364,7 +364,7 @@ impl<'r> ChatHistoryBuilder<'r> {
         source: MessageContentOrigin,
     ) -> Result<Image, ApiError> {
         if matches!(source, MessageContentOrigin::Earlier(Role::System | Role::Assistant)) {
-            return Err(invalid_field(field_path, "only a user or a tool can show an image"));
+            return Err(invalid_field(field_path, "only user and tool messages allow images"));
         }
         self.has_new_image |= source == MessageContentOrigin::NewInput;
         Image::parse(data).map_err(|error| invalid_field(field_path, error.to_string()))

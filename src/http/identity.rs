@@ -120,7 +120,7 @@ pub(super) async fn list(
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = ActivateRequest, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
 pub(super) struct ActivateIdentityRequest {
-    /// Node id of the key.
+    /// Node id derived from the signing key to activate.
     #[schema(value_type = NodeIdHex)]
     node_id: String,
 }
@@ -234,8 +234,8 @@ pub(super) struct MessageSignature {
 
 /// Signs a message.
 ///
-/// Uses the active key. The signature can never pass as an envelope signature. `docs/signatures.md` shows how to verify
-/// it without this node.
+/// Uses the active key. The signature is domain-separated, so it is never valid as an envelope signature.
+/// `docs/signatures.md` shows how to verify it without this node.
 #[utoipa::path(
     post,
     path = "/api/v1/identity/sign",

@@ -119,7 +119,7 @@ pub(super) struct GeneratedAnswer {
     /// Name of the model that generated the text.
     #[schema(example = "bizra-demo")]
     pub(super) model: String,
-    /// Name with which a model server replied; absent unless it is not `model`.
+    /// Model name that the model server reported in its response; present only if it differs from `model`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) served_model: Option<String>,
     /// Tier that served the request.
@@ -157,12 +157,12 @@ pub(super) struct GeneratedAnswer {
     /// envelope.
     #[schema(required)]
     pub(super) preferences: Option<AppliedPreferences>,
-    /// Unsigned scores of the gates that failed and of the moderation model, by checked part and gate; absent if there
-    /// are none.
+    /// Scores of the failed gates and of the moderation model, by checked part (such as `input`) and gate. Not covered by
+    /// the signature; absent if there are none.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = AnyJson, required = false)]
     pub(super) scores: GateScores,
-    /// Salt of the envelope's `prompt_hash`. Whoever has it can confirm a guess of the question.
+    /// Salt of the envelope's `prompt_hash`. Anyone with the salt can test a guessed prompt against that hash.
     #[schema(value_type = Salt)]
     pub(super) salt: Option<Salt>,
     /// Signed envelope of the answer.

@@ -42,13 +42,13 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(examples(json!({ "input_prefix": "def add(a, b):\n    ", "input_suffix": "\n", "n_predict": 16 })))]
 pub(in crate::http) struct InfillRequest {
-    /// The text before the gap.
+    /// Text before the position at which the model inserts its completion.
     input_prefix: String,
-    /// The text after the gap.
+    /// Text after the position at which the model inserts its completion.
     input_suffix: String,
-    /// Text at the start of the gap, usually the current line.
+    /// Text that follows `input_prefix` and that the completion continues, usually the current line.
     prompt: Option<String>,
-    /// Other files, which the model reads first.
+    /// Excerpts of other files, placed before the prefix as extra context.
     input_extra: Option<Vec<InfillChunk>>,
     /// Maximum number of tokens to generate; 0 generates nothing.
     n_predict: Option<i32>,

@@ -14,7 +14,7 @@ use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::ledger::{
-    ApiKeyStatus, CreatedApiKey, LedgerError, MemberBalance, UsageReport,
+    ApiKeyStatus, CreatedApiKey, MemberBalance, UsageLedgerError, UsageReport,
 };
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -76,7 +76,7 @@ async fn current_key(
     Ok(Json(
         app.handles
             .accounts
-            .key_status(key.ok_or(LedgerError::Key(ApiKeyManagementError::Unknown))?),
+            .key_status(key.ok_or(UsageLedgerError::Key(ApiKeyManagementError::Unknown))?),
     ))
 }
 
@@ -209,18 +209,18 @@ async fn peer_usage_balances(
     Ok(Json(MemberUsageBalances { members: app.handles.ledger.balances(deadline).await?? }))
 }
 
-impl From<LedgerError> for ApiError {
-    fn from(error: LedgerError) -> Self {
+impl From<UsageLedgerError> for ApiError {
+    fn from(error: UsageLedgerError) -> Self {
         let (code, text) = (error.code(), error.to_string());
         match error {
-            LedgerError::Key(ApiKeyManagementError::Invalid(field, _)) => {
+            UsageLedgerError::Key(ApiKeyManagementError::Invalid(field, _)) => {
                 Self::bad_request(code, text).with_details(format!("$.{field}"))
             }
-            LedgerError::Key(ApiKeyManagementError::Unknown) => {
+            UsageLedgerError::Key(ApiKeyManagementError::Unknown) => {
                 Self::new(StatusCode::NOT_FOUND, code, text)
             }
-            LedgerError::Key(_) => Self::new(StatusCode::CONFLICT, code, text),
-            LedgerError::Unavailable(_) => Self::unavailable(
+            UsageLedgerError::Key(_) => Self::new(StatusCode::CONFLICT, code, text),
+            UsageLedgerError::Unavailable(_) => Self::unavailable(
                 code,
                 "the usage ledger is temporarily unavailable; run `bizra health` for the reason",
             )

@@ -11,14 +11,14 @@ use crate::http::rate::RequestRateLimits;
 /// Limits of the HTTP server. Each field documents what happens when its limit is exceeded.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpLimits {
-    /// Maximum open connections. Further ones wait in the kernel's accept queue until one closes, which the timeouts
-    /// below guarantee. Default 512: half of the usual open file limit.
+    /// Maximum open connections. Further ones wait in the kernel's accept queue until one closes; timeouts ensure that
+    /// idle ones do. Default 512: half of the usual open file limit.
     pub connections_max: usize,
     /// Maximum open connections per client (an IPv4 address or an IPv6 /64). Further ones are closed immediately, with
     /// 503 where possible. Local connections are not counted. Default 64; a browser opens 6.
     pub connections_per_client_max: usize,
-    /// Maximum concurrent requests, excluding health checks; further ones get 503. Default 256: as many as can queue
-    /// for the router and backends, plus as many short requests.
+    /// Maximum concurrent requests, excluding health checks; further ones get 503. Default 256: room for all inference
+    /// requests that can queue for the router and backends, and for an equal number of short requests.
     pub requests_max: usize,
     /// Per-client rate limits; exceeding one returns 429.
     pub rates: RequestRateLimits,
@@ -121,7 +121,7 @@ impl RouteTimeoutKind {
 /// Limits of WebSocket connections.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WebSocketLimits {
-    /// Maximum open sockets; further handshakes get 503. Default 256: half of the connection limit.
+    /// Maximum open WebSockets; further handshakes get 503. Default 256: half of the connection limit.
     pub sockets_max: usize,
     /// Maximum open sockets per client (an IPv4 address or an IPv6 /64); further handshakes get 429. Default 64.
     pub per_client_max: usize,

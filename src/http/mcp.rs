@@ -18,7 +18,7 @@ use crate::http::request_log::PreserveErrorBody;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::agents::ToolResult;
 
-/// Supported protocol revisions, newest first. The newest has no `initialize`; each request names the revision instead.
+/// Supported MCP revisions, newest first. The newest has no `initialize`; each request names the revision instead.
 const VERSIONS: [&str; 4] = ["2026-07-28", "2025-11-25", "2025-06-18", "2025-03-26"];
 
 /// JSON-RPC error code of MCP for an HTTP header that contradicts the request body.
@@ -71,7 +71,7 @@ pub(super) struct McpResponse {
 
 /// Handles a Model Context Protocol request.
 ///
-/// Offers the tool `generate`, the tools of agents, and the tools of the node's configured MCP servers.
+/// Offers the tool `generate`, the tools of WebAssembly agents, and the tools of the node's configured MCP servers.
 #[utoipa::path(
     post,
     path = "/api/v1/mcp",

@@ -715,7 +715,7 @@ pub(super) async fn list_loaded_models(
     Ok(Json(OllamaModels { models: loaded.map(loaded_model_list_entry).collect() }))
 }
 
-/// Returns the `auto` pseudo-model, with the properties of the first model that is not an encoder.
+/// Returns the `auto` pseudo-model, with the properties of the first model that is not an encoder (such as an embedding model).
 fn auto_pseudo_model(models: &[ModelInfo]) -> Option<ModelInfo> {
     Some(ModelInfo { name: AUTO.to_owned(), ..models.iter().find(|it| !it.is_encoder())?.clone() })
 }
@@ -834,7 +834,7 @@ pub(in crate::http) struct PullRequest {
 #[schema(as = OllamaPull)]
 #[expect(dead_code, reason = "schema-only type for the output of `pull_status_line`")]
 pub(in crate::http) struct OllamaPullProgress {
-    /// Current stage; `success` when finished.
+    /// Current stage of the model download; `success` when finished.
     status: String,
     /// Identifier of the download.
     digest: Option<String>,

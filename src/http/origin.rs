@@ -16,7 +16,7 @@ use hyper::{HeaderMap, StatusCode, Uri};
 
 use crate::http::error::ApiError;
 
-/// Lifetime of a cached CORS preflight result, in seconds. Short, because a restart may change the allowlist.
+/// Lifetime of a cached CORS preflight result, in seconds. Short, because the allowed origins may change when the node restarts.
 const PREFLIGHT_MAX_AGE_S: &str = "600";
 
 /// Allowlist of host names and CORS origins.
@@ -42,7 +42,7 @@ pub enum AllowedOrigin {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OriginError {
     /// Invalid host name.
-    #[error("{0:?} is not a host name or address without port")]
+    #[error("invalid allowed host {0:?}: expected a host name or IP address, without a port")]
     Host(String),
     /// A configured CORS origin is not of the form `scheme://host[:port]`.
     #[error("{0:?} is not an origin such as https://example.org or http://localhost:8080")]

@@ -150,7 +150,7 @@ impl GenerationParameters {
         })
     }
 
-    /// Applies the parameters to `raw`, which already holds the prompt.
+    /// Copies these sampling and output parameters into the inference request `raw`, which already holds the prompt.
     ///
     /// # Errors
     /// 400 if two aliases of a parameter have different values.
@@ -202,8 +202,9 @@ impl GenerationParameters {
     }
 }
 
-/// Resolves the reasoning effort from the explicit level `explicit_effort` and the on/off switches of all APIs. Off takes
-/// precedence. On means `medium` unless a level is given, since some chat templates enable reasoning only on request.
+/// Resolves the reasoning effort from the explicit level `explicit_effort` and the fields of `body` that turn reasoning on
+/// or off in any supported API. Off takes precedence. On means `medium` unless a level is given, since some chat templates
+/// enable reasoning only on request.
 fn resolve_reasoning_effort(body: &Value, explicit_effort: Option<String>) -> Option<String> {
     const SWITCHES: [&str; 6] = [
         "/chat_template_kwargs/enable_thinking",

@@ -138,8 +138,8 @@ async fn learn_patterns(
 
 /// Searches patterns by semantic similarity.
 ///
-/// Runs an exact nearest-neighbor search for a text or an embedding over the persisted patterns. Returned patterns
-/// count as used.
+/// Runs an exact nearest-neighbor search for a text or an embedding over the persisted patterns. Each returned pattern has
+/// its use count and time of last use updated.
 #[utoipa::path(
     post,
     path = "/api/v1/patterns/recall",
@@ -309,8 +309,8 @@ pub(super) async fn feedback(
 
 /// Signs feedback with the node's active key.
 ///
-/// Post the response as feedback to this node or any other that has the pattern. Pattern IDs are content digests, so
-/// they are the same on every node.
+/// Submit the signed result to the feedback endpoint of this node, or of any other node that has the pattern. Pattern IDs
+/// are content digests, so they are the same on every node.
 #[utoipa::path(
     post,
     path = "/api/v1/patterns/{id}/feedback/sign",
@@ -385,8 +385,8 @@ async fn set_pinned(
 
 /// Proposes a pattern with enough positive feedback for elevation (endorsement by a consensus vote).
 ///
-/// As with `POST /api/v1/federation/propose`, the proposal is signed, checked by the gates and decided by the
-/// validators. A standalone node is the only validator, which the record states. A gate rejection returns 403.
+/// As with `POST /api/v1/federation/propose`, the proposal is signed, checked by the gates and decided by the validators. A
+/// standalone node decides alone, and the proposal's record says so. A gate rejection returns 403.
 #[utoipa::path(
     post,
     path = "/api/v1/patterns/{id}/elevate",

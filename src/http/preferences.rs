@@ -62,8 +62,8 @@ pub(super) struct RecordPreferenceRequest {
     /// Name of a custom preference: at most three words of `a-z` and `0-9`, joined by `_`. For other preference types,
     /// omit it; the value `response` is accepted and ignored.
     key: Option<String>,
-    /// Chosen value: one from the type's vocabulary, or at most three plain words for a custom preference. Values that
-    /// resemble a model instruction, a secret or personal data are rejected.
+    /// Chosen value: one of the predefined values of the preference type, or at most three plain words for a custom
+    /// preference. Values that resemble a model instruction, a secret or personal data are rejected.
     value: String,
 }
 
@@ -87,8 +87,8 @@ pub(super) struct PreferenceResponse {
     key: Option<String>,
     /// Preferred value.
     value: String,
-    /// Confidence. Starts at 0.5, rises with each observation of this value, and falls with each observation of
-    /// another.
+    /// Confidence that the user prefers this value. Starts at 0.5, rises with each observation of this value, and falls with
+    /// each observation of another.
     #[schema(value_type = Score)]
     confidence: f64,
     /// Number of times the user was observed to choose this value.
@@ -133,8 +133,8 @@ pub(super) struct RecordPreferenceResponse {
 
 /// Records that a subject (a user) chose a preference value, such as a formal answer style.
 ///
-/// A value becomes active after six consecutive observations, and a single contrary observation does not reverse that.
-/// Not idempotent: a repeated request counts twice.
+/// A value becomes active after six consecutive observations, and stays active after a single observation of another value.
+/// An active value is one that is added to system prompts. Not idempotent: a repeated request counts twice.
 #[utoipa::path(
     post,
     path = "/api/v1/preferences/observe",
@@ -379,8 +379,8 @@ pub(super) async fn preview_system_prompt(
     Ok(Json(PromptPreviewResponse { system, applied }))
 }
 
-/// Appends a subject's preferences to `system`, and returns the result and the applied preferences. They do not count
-/// against the prompt length limit. `json_path` is the subject's JSON path, for errors.
+/// Appends a subject's preferences to `system`, and returns the result and the applied preferences. The appended text does
+/// not count against the prompt length limit. `json_path` is the subject's JSON path, for errors.
 ///
 /// # Errors
 /// 400 for an invalid subject name, and errors of the preferences actor.

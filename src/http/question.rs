@@ -15,11 +15,12 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::{anthropic, inference, infill, ollama, openai};
 
-/// Returns every question that the node may have made of the request `body`. A body does not say which API it was sent
-/// to, so the envelope's hash has to decide. `response` is the node's response, which has any preferences that it added.
+/// Parses the request `body` in each API format that it may have, and returns the resulting questions (model inputs). The
+/// caller picks the one that matches the envelope's prompt hash. `response` is the node's response to the request, and
+/// supplies any user preferences that the node added to the system prompt.
 ///
 /// # Errors
-/// The error of the likeliest API, if none accepts the body.
+/// If `body` is valid in no API format: the parse error of the likeliest format.
 pub(super) async fn candidate_questions(
     body: &Value,
     response: &Value,
@@ -64,8 +65,9 @@ pub(super) async fn candidate_questions(
     first_error.filter(|_| questions.is_empty()).map_or(Ok(questions), Err)
 }
 
-/// Serves the CLI, which has no parsers of its own. Reads `[request, response]` as JSON from standard input, and writes
-/// `{"Ok": [question, ...]}` or `{"Err": message}`.
+/// Prints the questions (model inputs) that an API request may stand for, on behalf of the CLI, which has no request
+/// parsers. Reads `[request, response]` as JSON from standard input, and writes `{"Ok": [question, ...]}` or `{"Err":
+/// message}`.
 ///
 /// # Errors
 /// If the input is not such a pair, or the output cannot be written.

@@ -15,7 +15,7 @@ use crate::http::auth::{CallerNetworkLocation, classify_caller_location};
 use crate::http::error::ApiError;
 use crate::http::server::PeerAddr;
 
-/// Maximum clients with token buckets, about 1 MB in total.
+/// Maximum number of clients that the rate limiter tracks; their token buckets take about 1 MB in total.
 const CLIENTS_MAX: usize = 16_384;
 
 /// Route category, which selects the limit in [`RequestRateLimits`] that a request counts against.
@@ -36,19 +36,19 @@ pub enum RateLimitClass {
 pub struct RequestRateLimits {
     /// Requests per second per client to public routes and unknown paths. Default 50.
     pub open: u32,
-    /// Limit for read-only routes. Default 50.
+    /// Requests per second per client to read-only routes. Default 50.
     pub read: u32,
     /// Requests per second to routes that run work, such as inference. Default 20, since each can take seconds of model
     /// time.
     pub act: u32,
-    /// Limit for privileged routes. Default 10, since each request writes to the audit log.
+    /// Requests per second per client to privileged routes. Default 10, since each request writes to the audit log.
     pub privileged: u32,
     /// Burst size, in seconds' worth of requests. Default 4, enough for a page load or client startup.
     pub burst_seconds: u32,
     /// Invalid bearer tokens allowed per client and minute, also as a burst; further ones get 429. A valid token is
     /// always accepted. Default 10.
     pub bad_tokens_per_minute: u32,
-    /// Whether loopback clients are limited too. Default false.
+    /// Whether the rate limits also apply to clients on a loopback address. Default false.
     pub is_loopback_limited: bool,
 }
 
@@ -125,7 +125,7 @@ impl HttpRateLimiter {
         .map_err(|wait| ApiError::too_many_requests("RATE_LIMITED", error, wait))
     }
 
-    /// Counts an invalid token against the client's limit.
+    /// Counts an invalid bearer token against the client's limit on failed authentication attempts.
     ///
     /// # Errors
     /// 429 if the limit is exceeded.

@@ -24,7 +24,7 @@ pub(super) const LENGTH_MAX: usize = 64;
 pub struct RequestId(Arc<str>);
 
 impl RequestId {
-    /// Returns the client's ID if it is valid, otherwise a random one.
+    /// Returns the request ID from the `x-request-id` header if it is valid, otherwise a random one.
     pub(super) fn from_headers_or_random(headers: &HeaderMap) -> Self {
         headers.get(X_REQUEST_ID).and_then(Self::from_header).unwrap_or_else(Self::random)
     }

@@ -43,7 +43,7 @@ const DEFAULT_CSP: HeaderValue =
 pub(super) struct LoggedErrorCodeCell(Arc<OnceLock<&'static str>>);
 
 impl LoggedErrorCodeCell {
-    /// Sets the code, unless one is already set.
+    /// Sets the error code for the request's log line, unless one is already set.
     pub(super) fn set(&self, code: &'static str) {
         let _ = self.0.set(code);
     }

@@ -180,7 +180,7 @@ pub fn router(app: AppState) -> Router {
 }
 
 impl RouteGroup {
-    /// Allows API keys on these routes, which must reveal nothing about other clients.
+    /// Lets clients call this group's routes with an API key. Such routes must reveal nothing about other clients.
     pub(super) fn allow_api_keys(self) -> Self {
         Self { allows_api_keys: true, ..self }
     }

@@ -50,7 +50,7 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nretry-
     connection: close\r\ncontent-length: 0\r\n\r\n";
 
 /// Time limit for reading and discarding an unread request body, so that a client that is still sending gets the
-/// response. Most clients send less than 8 MiB in 2 s before they read it.
+/// response. Most clients read the response only after they have sent the whole body.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const DISCARD_BYTES_MAX: usize = 8 << 20;
 
@@ -146,8 +146,7 @@ impl ServerShutdownState {
     }
 }
 
-/// HTTP server that owns the bound listeners and their connections. It outlives every incarnation of the HTTP actor;
-/// cheap to clone.
+/// HTTP server that owns the bound listeners and their connections. It survives restarts of the HTTP actor; cheap to clone.
 #[derive(Clone)]
 pub struct HttpServer(Arc<ServerInner>);
 

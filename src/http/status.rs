@@ -26,7 +26,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     )]
 }
 
-/// Timeout for the subsystem queries. Values that miss it are reported as missing.
+/// Timeout for the status endpoint's queries to the node's subsystems. A value that arrives too late is reported as null.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Node status. Unavailable values are `null`.
@@ -42,7 +42,7 @@ pub(super) struct NodeStatus {
     /// Public key of the active identity.
     #[schema(value_type = Option<PublicKeyHex>, required)]
     public_key: Option<String>,
-    /// Uptime in whole seconds. Clients read both this and `uptime_seconds`.
+    /// Whole seconds since the node started. Duplicates `uptime_seconds`, because clients use both field names.
     uptime_secs: u64,
     /// Seconds since the node started.
     #[schema(minimum = 0)]
@@ -55,7 +55,7 @@ pub(super) struct NodeStatus {
     identity_initialized: bool,
     /// Whether inference requests can be served now.
     inference_ready: bool,
-    /// Whether a socket to other nodes is open.
+    /// Whether the node's peer-to-peer socket for the federation is open.
     federation_connected: bool,
     /// Version of the constitution (the gate policy file) in force.
     #[schema(required, example = "1.0.0")]

@@ -46,8 +46,8 @@ pub(super) async fn checkpoint(
 
 /// Returns the latest checkpoint that the federation cosigned.
 ///
-/// Each additional signature line is from a validator that verified its consistency with all earlier checkpoints (C2SP
-/// tlog-cosignature).
+/// Each additional signature line is from a validator that verified that this checkpoint of the transparency log is
+/// consistent with all earlier ones (C2SP tlog-cosignature).
 #[utoipa::path(
     get,
     path = "/log/witnessed",
@@ -69,7 +69,7 @@ pub(super) async fn cosigned_checkpoint(
 
 /// Returns the verifier key for checkpoints.
 ///
-/// Uses the signed note key format, which contains the node's public key. Confirm it out of band before relying on it.
+/// Uses the signed note key format, which contains the node's public key. Confirm the key out of band before relying on it.
 #[utoipa::path(
     get,
     path = "/log/key",

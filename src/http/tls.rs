@@ -23,7 +23,7 @@ const KEY: &str = "private key";
 /// Error from loading the TLS certificate or key.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read.
+    /// The TLS certificate file or private key file cannot be read.
     #[error("{}: {source}", path.display())]
     File {
         /// Path of the file.
@@ -34,12 +34,12 @@ pub enum TlsError {
         is_key: bool,
     },
     /// The key file is accessible to other users.
-    #[error("{0} is readable by others; run: chmod 600 {0}", path.display())]
+    #[error("TLS key {0} is readable by others; run: chmod 600 {0}", path.display())]
     Exposed {
         /// Path of the key file.
         path: PathBuf,
     },
-    /// The file lacks the expected PEM item.
+    /// A TLS file does not contain the expected certificate or private key in PEM format.
     #[error("{} contains no {what} in PEM format{reason}", path.display())]
     Malformed {
         /// Path of the file.
@@ -98,7 +98,7 @@ impl ReloadableTlsConfig {
         Ok(Self(Arc::new(TlsInner { certificate, key, loaded })))
     }
 
-    /// Reloads both files. Only new connections are affected.
+    /// Reloads the TLS certificate and private key from their files. Only new connections are affected.
     ///
     /// # Errors
     /// As [`ReloadableTlsConfig::load`]; the previous certificate stays in use.

@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     )]
 }
 
-/// Reads the token from `data_dir`, creating one if there is none.
+/// Reads the owner's bearer token from `data_dir`, creating one if there is none.
 ///
 /// # Errors
 /// If the file cannot be read or created, is accessible to other users, or is malformed.
@@ -38,7 +38,7 @@ pub fn read_or_create_token(data_dir: &Path) -> Result<BearerToken, TokenError> 
     }
 }
 
-/// Reads the existing token from `data_dir`, as local clients do.
+/// Reads the owner's existing bearer token from `data_dir`, as clients on the node's machine do.
 ///
 /// # Errors
 /// If the file is missing, unreadable, accessible to other users, or malformed.

@@ -19,7 +19,8 @@ use crate::http::generation::{
 };
 use crate::http::stream;
 
-/// Tool name prefix, before `OWNER__TOOL`, that marks a tool as executed by the node instead of the client.
+/// Tool name prefix that marks a tool as executed by the node instead of the client. The rest of the name is `OWNER__TOOL`,
+/// where `OWNER` is the agent or MCP server that provides the tool.
 const PREFIX: &str = "bizra__";
 
 /// Maximum tool calls per request. After that, the model must answer without tools.

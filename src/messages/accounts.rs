@@ -21,9 +21,9 @@ use bizra_proof::question::Salt;
 use tokio::sync::Notify;
 
 use crate::messages::ledger::ApiKeyStatus;
-use crate::metrics::LedgerMeter;
+use crate::metrics::UsageLedgerMeter;
 
-/// Maximum requests per client that wait for its other requests to release reserved tokens.
+/// Maximum number of one client's requests that may wait for token budget reserved by that client's running requests.
 const WAITING_MAX: usize = 32;
 
 /// Shared handle to the node's API keys and token budgets; cheap to clone.
@@ -33,9 +33,9 @@ pub struct ClientAccounts(Arc<ClientAccountsInner>);
 struct ClientAccountsInner {
     budgets: Mutex<ApiKeyRegistry>,
     settled: Notify,
-    /// Per-client counter: each waiting request holds one clone of the `Arc`.
+    /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
     waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
-    meter: LedgerMeter,
+    meter: UsageLedgerMeter,
     charge: Box<dyn Fn(LedgerEntry) + Send + Sync>,
 }
 
@@ -48,7 +48,7 @@ impl fmt::Debug for ClientAccounts {
 impl Default for ClientAccounts {
     /// Creates an instance without API keys that records no usage.
     fn default() -> Self {
-        Self::new(ApiKeyRegistry::default(), LedgerMeter::default(), drop)
+        Self::new(ApiKeyRegistry::default(), UsageLedgerMeter::default(), drop)
     }
 }
 
@@ -57,7 +57,7 @@ impl ClientAccounts {
     /// signed envelope, and must not block.
     pub fn new(
         budgets: ApiKeyRegistry,
-        meter: LedgerMeter,
+        meter: UsageLedgerMeter,
         charge: impl Fn(LedgerEntry) + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(ClientAccountsInner {
@@ -106,8 +106,8 @@ impl ClientAccounts {
         self.budgets().key_for_client(client)?.terms.allowed_members.clone()
     }
 
-    /// Removes the models that `client` may not use. An allowed name also matches aliases, unless it is a model's own
-    /// name: a fine-tune often has its base model's name as an alias, from its GGUF header.
+    /// Removes the models that `client` may not use. An allowlist entry is matched against model aliases only if no model
+    /// has it as its own name, because a fine-tune often has its base model's name as an alias, from its GGUF header.
     pub fn retain_allowed_models(&self, client: ClientIdentity, models: &mut Vec<ModelInfo>) {
         let Some(allowed) = self.allowed_models(client) else { return };
         let is_listed = |name: &&String| models.iter().any(|it| is_same_model(&it.name, name));
@@ -272,7 +272,7 @@ impl Drop for TokenBudgetHold {
 pub struct PendingUsageCharge {
     /// Usage ledger entry that debits the client's account.
     pub debit: LedgerEntry,
-    /// Id of the conversation whose next turn the answer is.
+    /// Id of the conversation that the billed answer continues, if any.
     pub conversation: Option<String>,
     salt: Option<Salt>,
     hold: Arc<TokenBudgetHold>,
@@ -285,7 +285,7 @@ impl PendingUsageCharge {
         self.hold.state().owed = Some(self.debit);
     }
 
-    /// Adds the salt and the conversation of `request`, to be stored with its answer.
+    /// Attaches the prompt hash salt and the conversation id of `request` to this charge, to be stored with the answer.
     #[must_use]
     pub fn with_salt_and_conversation(self, request: &InferenceRequest) -> Self {
         // With the owner in the hash, nobody can add a turn to another's conversation.
@@ -301,7 +301,7 @@ impl PendingUsageCharge {
         client_data_owner_id(self.hold.client, &self.debit.account)
     }
 
-    /// Returns the data to store with the answer's envelope. `turn` is its number in the conversation.
+    /// Returns the data to store with the answer's envelope. `turn` is the answer's position in its conversation.
     pub fn attribution(&self, turn: Option<u64>) -> AnswerAttribution {
         AnswerAttribution {
             owner: Some(self.answer_owner_id()),

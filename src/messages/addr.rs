@@ -41,8 +41,8 @@ pub trait ActorMessage: Send + 'static {
     /// Returns the variant's name, used as the `message` label in metrics and logs.
     fn kind(&self) -> &'static str;
 
-    /// Whether handling the message twice has the same effect as handling it once. Only such messages are resent when
-    /// an incarnation dies while handling them.
+    /// Whether handling the message twice has the same effect as handling it once. Only such messages are resent when the
+    /// actor dies while handling them.
     fn is_idempotent(&self) -> bool;
 
     /// Whether the caller no longer waits for the reply, so that the message can be skipped.
@@ -145,7 +145,7 @@ impl fmt::Debug for ActorName {
 pub struct Reply<T>(oneshot::Sender<T>);
 
 impl<T> Reply<T> {
-    /// Creates a reply channel and its receiver, for work that is delegated without an address.
+    /// Creates a reply channel and its receiver, for work that is handed over directly instead of through an actor's mailbox.
     pub fn channel() -> (Self, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
         (Self(sender), receiver)
@@ -248,8 +248,8 @@ impl<M: ActorMessage> Addr<M> {
 
     /// Sends a request and waits for the reply until `deadline`.
     ///
-    /// `make_message` builds the message from the reply channel, and is called again to resend it to another incarnation. That
-    /// happens if the actor died before it started on the message or, for an idempotent message, while handling it. A
+    /// `make_message` builds the message from the reply channel, and is called again to resend it after an actor restart.
+    /// That happens if the actor died before it started on the message or, for an idempotent message, while handling it. A
     /// resent message keeps its mailbox permit.
     ///
     /// # Errors

@@ -39,7 +39,7 @@ pub struct ToolResult {
 }
 
 requests! {
-    /// Requests to the agents actor. `agent` is an id, or the name of an agent that was started here.
+    /// Requests to the agents actor. `agent` is a WebAssembly agent's id, or its name if it was started on this node.
     AgentsMsg {
         /// Compiles a WebAssembly agent and signs its permit (the capabilities granted to it). Replies once it is
         /// persisted.
@@ -52,8 +52,8 @@ requests! {
         message => Message { agent: String, text: String } -> Result<AgentReply, AgentError>, once;
         /// Terminates an agent.
         kill => Kill { agent: String } -> Result<Arc<AgentRecord>, AgentError>;
-        /// Lists the tools of agents and MCP servers, each named `OWNER__TOOL`. If `owners` is set, no other server is
-        /// started or waited for.
+        /// Lists the tools of agents and MCP servers, each named `OWNER__TOOL` after the agent or server that provides it.
+        /// If `owners` is set, only the MCP servers that it names are started or waited for.
         tools => Tools { owners: Option<Vec<String>> } -> Vec<Tool>;
         /// Calls a tool and records the call in a signed envelope. `cause` is the envelope of the answer that requested
         /// it.

@@ -19,8 +19,8 @@ requests! {
             pieces: Option<mpsc::Sender<AnswerChunk>>,
             until: Deadline,
         } -> Result<GenerationResult, BackendError>, once if pieces.is_some();
-        /// Weighs the evidence on whether the model with this digest generated an answer, or says why it cannot be
-        /// checked here. Searches previously loaded models and models of this name.
+        /// Returns evidence on whether the model with `model_digest` generated `answer`, or the reason why this backend
+        /// cannot check that. Looks for the model among those loaded before and those named `model`.
         check => Check {
             request: Box<InferenceRequest>,
             answer: Box<ClaimedAnswer>,

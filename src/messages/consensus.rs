@@ -41,7 +41,7 @@ pub enum ConsensusError {
     /// The request timed out before a decision. The proposal may still be decided.
     #[error("the federation has not decided on the proposal yet; it is safe to retry. {0}")]
     Undecided(String),
-    /// The keystore, the gates or the store failed.
+    /// The keystore, the gate-chain actor or the node's database is unavailable.
     #[error("consensus is temporarily unavailable: {0}")]
     Unavailable(String),
 }
@@ -64,15 +64,15 @@ pub struct ChainStatus {
     /// Digest of the constitution (gate policy) that the federation requires proposals to pass.
     #[schema(required, value_type = Option<String>)]
     pub constitution: Option<Digest>,
-    /// Height of the latest block.
+    /// Height (sequence number) of the latest committed consensus block.
     pub height: u64,
-    /// Validators of the next block.
+    /// Validators that vote on the next consensus block.
     pub validators: Vec<ValidatorStatus>,
     /// Number of votes needed for a decision.
     pub quorum: usize,
     /// Number of validators that may be faulty or offline.
     pub fault_tolerance: usize,
-    /// Number of this node's operations waiting to be included in a block.
+    /// Number of this node's operations, such as proposals, that are waiting to be included in a consensus block.
     pub pending: usize,
     /// Proposed changes to the validators or the constitution that do not have enough votes yet.
     pub motions: Vec<MotionStatus>,
@@ -95,11 +95,11 @@ impl ChainStatus {
 /// Status of a validator (a voting member).
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ValidatorStatus {
-    /// Machine name chosen by its owner.
+    /// Name of the validator's machine, chosen by that machine's owner.
     pub name: String,
     /// Node id, in hex.
     pub node_id: String,
-    /// Public key that signs its votes, in hex.
+    /// Public key with which the validator's votes are verified, in hex.
     #[schema(value_type = String)]
     pub key: PublicKey,
     /// The validator's public key in signed-note verifier format, for checking its cosignatures on transparency log
@@ -107,7 +107,7 @@ pub struct ValidatorStatus {
     pub witness_key: String,
     /// Whether this validator is this node.
     pub is_self: bool,
-    /// Latest block height that it reports; null while it is offline.
+    /// Latest consensus block height that the validator reports; null while the validator is offline.
     #[schema(required)]
     pub height: Option<u64>,
     /// Evidence of equivocation: two conflicting votes signed for one step. Null if none was detected.
@@ -149,9 +149,9 @@ requests! {
         list => List { page: ProposalPageRequest } -> Result<Vec<RecordedProposal>, ConsensusError>;
         /// Returns the height of the last consensus decision and the number of accepted patterns.
         decisions => Decisions {} -> Result<ConsensusDecisionCounts, ConsensusError>;
-        /// Returns the status of the federation's chain.
+        /// Returns the federation's consensus status: validators, block height and pending motions.
         status => Status {} -> Result<ChainStatus, ConsensusError>;
-        /// Returns a page of blocks, starting at height `first`.
+        /// Returns a page of committed consensus blocks, starting at height `first`.
         blocks => Blocks { first: u64 } -> Result<Vec<CommittedBlock>, ConsensusError>;
         /// Returns the latest transparency log checkpoint that the federation cosigned.
         witnessed => Witnessed {} -> Result<Option<String>, ConsensusError>;
@@ -163,7 +163,7 @@ requests! {
         sign_draft => SignDraft { id: Digest, instead: bool } -> Result<ChainStatus, ConsensusError>;
         /// Votes for a change to the validator set or the constitution. Replies once a block records the vote.
         back => Back { motion: GovernanceVoteRequest } -> Result<ChainStatus, ConsensusError>;
-        /// Leaves the validator set, if this node is in it, so that the others do not wait for its vote.
+        /// Leaves the validator set, if this node is in it, so that the other validators do not wait for its vote.
         resign => Resign {} -> Result<(), ConsensusError>;
     }
 }

@@ -35,9 +35,9 @@ requests! {
         find => Find { id: EnvelopeId } -> Result<Option<LoggedEnvelope>, SealError>;
         /// Lists the envelopes sealed by this node, newest first.
         log => Log { page: EnvelopeLogPageQuery } -> Result<Vec<EnvelopeSummary>, SealError>;
-        /// Erases envelopes from every file of the store, and returns their count. Their hashes remain.
+        /// Erases the selected envelopes from every file of the node's database, and returns their count. Their hashes remain.
         erase => Erase { erasure: ErasureSelection } -> Result<u64, SealError>;
-        /// Lists the envelopes of a conversation's latest `count` turns, newest first.
+        /// Lists the envelopes of the latest `count` answers in a conversation, newest first.
         turns => Turns { conversation: String, count: usize } -> Result<Vec<EnvelopeId>, SealError>;
         /// Signs a checkpoint of the current transparency log.
         checkpoint => Checkpoint {} -> Result<SignedCheckpoint, SealError>;

@@ -16,7 +16,7 @@ use tokio::sync::broadcast::error::RecvError;
 
 use crate::messages::addr::ActorName;
 
-/// Maximum lag of a subscriber, in events per topic, before it loses the oldest. This takes a few hundred kilobytes,
+/// Maximum number of unread events per topic before a subscriber loses the oldest. The buffer takes a few hundred kilobytes,
 /// and covers one second at one event per millisecond.
 pub const LAG_MAX: usize = 1024;
 
@@ -236,28 +236,28 @@ pub enum FederationEvent {
     Joined {
         /// Node id of the member.
         node_id: String,
-        /// Machine name chosen by its owner.
+        /// Name of the member's machine, chosen by that machine's owner.
         name: String,
     },
     /// A node left the federation, or was removed from it.
     Left {
         /// Node id of the member.
         node_id: String,
-        /// Machine name chosen by its owner.
+        /// Name of the member's machine, chosen by that machine's owner.
         name: String,
     },
     /// A member is reachable again.
     Reached {
         /// Node id of the member.
         node_id: String,
-        /// Machine name chosen by its owner.
+        /// Name of the member's machine, chosen by that machine's owner.
         name: String,
     },
     /// A member became unreachable.
     Lost {
         /// Node id of the member.
         node_id: String,
-        /// Machine name chosen by its owner.
+        /// Name of the member's machine, chosen by that machine's owner.
         name: String,
         /// Cause of the disconnection.
         reason: String,
@@ -275,7 +275,7 @@ pub enum FederationEvent {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum ConsensusEvent {
-    /// The federation decided on a block.
+    /// The federation's validators committed a consensus block.
     Block {
         /// Block height.
         height: u64,
@@ -455,8 +455,8 @@ impl EventBus {
         self.send(|| at_ms, event);
     }
 
-    /// Sends an event to its topic's subscribers. Takes the time lazily: most events have no subscriber, and then the
-    /// clock is not read.
+    /// Sends an event to its topic's subscribers. Calls `at_ms` for the timestamp only if needed: most events have no
+    /// subscriber, and then the clock is not read.
     fn send(&self, at_ms: impl FnOnce() -> u64, event: Event) {
         let channel = self.channel(event.topic());
         let mut state = channel.state();

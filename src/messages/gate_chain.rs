@@ -14,10 +14,10 @@ pub enum ConstitutionReloadError {
     /// The constitution is built in, so there is no file to reload.
     #[error("cannot reload the built-in constitution; set gates.constitution to a file")]
     BuiltIn,
-    /// The file cannot be read.
+    /// The constitution's file cannot be read.
     #[error("{0}")]
     File(String),
-    /// The document is invalid, or is not a valid successor of the active one.
+    /// The new constitution is invalid, or is not a valid successor of the active one.
     #[error(transparent)]
     Document(#[from] ConstitutionError),
 }
@@ -27,7 +27,7 @@ pub enum ConstitutionReloadError {
 pub struct GateBatchResult {
     /// The constitution that was applied.
     pub constitution: Arc<Constitution>,
-    /// One receipt per input, in order.
+    /// One gate receipt (the verdicts of all gates) per input, in input order.
     pub receipts: Vec<GateCheckReceipt>,
 }
 
@@ -37,7 +37,7 @@ pub const BATCH_MAX: usize = 1024;
 requests! {
     /// Requests to the gate-chain actor.
     GateChainMsg {
-        /// Evaluates at most [`BATCH_MAX`] inputs with the gates of `profile`, without applying penalties.
+        /// Evaluates at most [`BATCH_MAX`] inputs with the gates of `profile`, without penalizing any sender for violations.
         check => Check { profile: GateProfile, inputs: Vec<GateInput> } -> GateBatchResult;
         /// Runs the gates on input from a known sender, and penalizes the sender for violations as the constitution
         /// prescribes. Penalties are persisted before the reply.

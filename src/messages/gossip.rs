@@ -11,7 +11,8 @@ requests! {
     GossipMsg {
         /// Returns this node's view of the network.
         view => View {} -> P2pNetworkSnapshot;
-        /// Starts listening for peers and creates an invitation that admits `uses` nodes with `role` within `seconds`.
+        /// Starts listening for peers and creates an invitation that lets up to `uses` nodes join with `role` and expires
+        /// after `seconds`.
 invite => Invite { seconds: u32, uses: u32, role: MemberRole } -> Result<IssuedInvitation, FederationError>, once;
         /// Joins the inviter's federation and returns its members.
         join => Join { line: String } -> Result<Vec<Peer>, FederationError>, once;
@@ -23,7 +24,7 @@ invite => Invite { seconds: u32, uses: u32, role: MemberRole } -> Result<IssuedI
 block => Block { node_id: NodeId, is_blocked: bool } -> Result<Peer, FederationError>;
 /// Sets the name by which members know this machine.
 rename => Rename { name: String } -> Result<(), FederationError>;
-/// Deletes the stored answers from peers that failed verification, which were retained as evidence.
+/// Deletes the peers' answers that were kept as evidence because those answers failed verification.
 forget_evidence => ForgetEvidence {} -> Result<(), FederationError>;
 /// Clears the penalties on a member's reputation, so that it receives requests again.
         forgive => Forgive { node_id: NodeId } -> Result<Peer, FederationError>;

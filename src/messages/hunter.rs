@@ -15,7 +15,7 @@ pub struct FindingList {
     pub findings: Vec<AnomalyAlert>,
     /// Number of monitored time series.
     pub series: usize,
-    /// Number of samples and events dropped because of capacity limits.
+    /// Number of metric samples and events that the anomaly detector dropped because of its capacity limits.
     pub dropped: u64,
 }
 

@@ -22,7 +22,7 @@ requests! {
         /// Strictly verifies at most [`BATCH_MAX`] signatures, each with its message and public key, and returns the
         /// results in order.
         verify => Verify { claims: Vec<UnverifiedSignature> } -> Vec<Result<(), VerifyError>>;
-        /// Generates and stores a key, and activates it if `activate`. Existing identities are retained.
+        /// Generates and stores a signing key, and makes it the active one if `activate`. Existing identities are retained.
         generate => Generate { label: Option<String>, activate: bool }
             -> Result<IdentityInfo, IdentityError>, once;
         /// Makes a stored identity the active signer.

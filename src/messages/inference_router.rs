@@ -23,13 +23,13 @@ pub struct SealedAnswer {
     pub requested_tier: Option<Tier>,
     /// Backend tier (edge, local or pool) that answered.
     pub tier: Tier,
-    /// Whether a lower tier than requested answered.
+    /// Whether the router fell back to a lower backend tier than the one requested.
     pub is_degraded: bool,
     /// Every backend that was tried, in order.
     pub attempts: Vec<BackendAttempt>,
     /// Time spent queued for backends at capacity.
     pub queued: Duration,
-    /// Number of images in the history replaced by text notes, because no eligible model supports vision.
+    /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
     pub omitted_images: usize,
     /// Output of the backend.
     pub generated: GenerationResult,
@@ -37,7 +37,7 @@ pub struct SealedAnswer {
     pub elapsed: Duration,
     /// Signed envelope of the answer.
     pub envelope: SealedEnvelope,
-    /// Salt of the envelope's `prompt_hash`; `None` only for a member of an earlier version.
+    /// Salt of the envelope's `prompt_hash`; `None` only if a peer that runs an earlier software version answered.
     pub salt: Option<Salt>,
     /// Results of the gate checks, each with the name under which the envelope records it.
     pub receipts: Vec<(&'static str, GateCheckReceipt)>,
@@ -76,7 +76,7 @@ pub struct BackendInfo {
     pub tier: Tier,
     /// Whether other nodes of the federation may use this backend.
     pub is_shared: bool,
-    /// Worst state among its per-model circuit breakers: `closed`, `half_open` or `open`.
+    /// Worst state among the backend's per-model circuit breakers: `closed`, `half_open` or `open`.
     pub breaker: &'static str,
     /// Maximum concurrent requests.
     pub parallel: usize,
@@ -118,13 +118,14 @@ requests! {
             progress: Option<mpsc::Sender<GenerationProgress>>,
             envelope_id: Option<EnvelopeId>,
         } -> Result<Box<SealedAnswer>, InferenceError>;
-        /// Loads or unloads the named model, or the default one, on its backend, and returns its listed name.
+        /// Loads or unloads the named model, or the default one, on its backend, and returns the name under which the model
+        /// is listed.
         keep_alive => KeepAlive {
             client: ClientIdentity,
             model: Option<String>,
             keep_alive: Option<KeepAlive>,
         } -> Result<String, InferenceError>;
-        /// Lists the models that backends have reported, edge first.
+        /// Lists the models that backends have reported, starting with those that the node runs itself (the `edge` tier).
         models => Models {} -> Vec<ModelInfo>;
         /// Checks whether a prompt without a model name would reach a working backend; the error says why not.
         ready => Ready {} -> Result<(), String>;

@@ -7,18 +7,18 @@ use utoipa::ToSchema;
 use crate::messages::accounts::PendingUsageCharge;
 use crate::messages::requests::requests;
 
-/// Error from the ledger actor.
+/// Error from the ledger actor, which manages API keys and usage accounting.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LedgerError {
-    /// The key request is invalid.
+pub enum UsageLedgerError {
+    /// The request to create, change or revoke an API key is invalid.
     #[error(transparent)]
     Key(#[from] ApiKeyManagementError),
-    /// The store failed.
+    /// The node's database could not be read or written.
     #[error("the API key and usage ledger is temporarily unavailable: {0}")]
     Unavailable(String),
 }
 
-impl LedgerError {
+impl UsageLedgerError {
     /// Returns the machine-readable error code, the same on every API.
     pub const fn code(&self) -> &'static str {
         match self {
@@ -96,7 +96,7 @@ pub struct UsageReportRow {
 /// Tokens served between this node and another member, in each direction.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct MemberBalance {
-    /// Machine name chosen by its owner.
+    /// Name of the member's machine, chosen by that machine's owner.
     pub name: String,
     /// Node id of the member, in hex.
     pub node_id: String,
@@ -113,23 +113,23 @@ pub struct MemberBalance {
 }
 
 requests! {
-    /// Requests to the ledger actor. It replies to a change once that is persisted.
+    /// Requests to the ledger actor, which manages API keys and usage accounting. Changes are persisted before the reply.
     LedgerMsg {
         /// Creates an API key.
-        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedApiKey, LedgerError>, once;
-        /// Replaces the limits and permissions of a key.
-        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<ApiKeyStatus, LedgerError>;
-        /// Re-enables a key that was restored from a backup.
-confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, LedgerError>;
-/// Revokes a key. Its past usage stays in the ledger.
-        revoke_key => RevokeKey { name: String } -> Result<ApiKeyStatus, LedgerError>, once;
-        /// Lists all keys.
+        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedApiKey, UsageLedgerError>, once;
+        /// Replaces the limits and permissions of an API key.
+        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<ApiKeyStatus, UsageLedgerError>;
+        /// Re-enables an API key that was suspended because it was restored from a backup.
+confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>;
+/// Revokes an API key. The records of its past usage are kept.
+        revoke_key => RevokeKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>, once;
+        /// Lists all API keys.
         keys => Keys {} -> Vec<ApiKeyStatus>;
         /// Charges the token usage of a request that produced no signed envelope.
-        pay => Pay { bill: PendingUsageCharge } -> Result<(), LedgerError>, once;
+        pay => Pay { bill: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
         /// Reports the usage of the last `days` days, including today.
-        usage => Usage { days: u32 } -> Result<UsageReport, LedgerError>;
+        usage => Usage { days: u32 } -> Result<UsageReport, UsageLedgerError>;
         /// Returns the tokens served to and by each federation peer.
-        balances => Balances {} -> Result<Vec<MemberBalance>, LedgerError>;
+        balances => Balances {} -> Result<Vec<MemberBalance>, UsageLedgerError>;
     }
 }

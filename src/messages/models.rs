@@ -13,8 +13,8 @@ requests! {
     ModelsMsg {
         /// Lists the models, the free disk space and the recent pulls.
         list => List {} -> Result<ModelStoreListing, ModelStoreOperationError>;
-        /// Starts to pull a model in the background, unless that pull is running. `from` names a member to copy it
-        /// from.
+        /// Starts to download a model in the background, unless it is already being downloaded. `from` names a federation
+        /// member to copy the model from.
         pull => Pull { name: ModelName, from: Option<String> } -> Result<PullInfo, ModelStoreOperationError>;
         /// Returns the status of a pull.
         find => Find { id: String } -> Result<PullInfo, ModelStoreOperationError>;

@@ -26,7 +26,7 @@ requests! {
         find => Find { id: PatternId } -> Result<Option<PatternWithContent>, PatternMemoryError>;
         /// Lists patterns, newest first.
         list => List { page: PatternPagination } -> Result<Vec<PatternWithContent>, PatternMemoryError>;
-        /// Counts the stored patterns by kind and source.
+        /// Returns the pattern memory's size, capacity limits and pattern counts.
         stats => Stats {} -> Result<PatternMemoryStats, PatternMemoryError>;
         /// Returns the number of stored patterns.
         count => Count {} -> u64;
@@ -92,7 +92,7 @@ pub enum PatternMemoryError {
     /// The text could not be embedded.
     #[error("failed to embed the text: {0}")]
     Embedding(String),
-    /// The store or another actor failed.
+    /// The node's database, or an actor that the pattern memory depends on, failed.
     #[error("pattern memory is temporarily unavailable: {0}")]
     Unavailable(String),
 }

@@ -16,7 +16,7 @@ pub enum PreferencesError {
     /// The disk is full.
     #[error("{0}")]
     DiskFull(String),
-    /// The store failed.
+    /// The node's database could not be read or written.
     #[error("preferences are temporarily unavailable: {0}")]
     Unavailable(String),
 }

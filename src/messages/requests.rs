@@ -17,7 +17,7 @@
 /// A caller writes `identity.sign(deadline, messages).await?`; the actor matches
 /// `IdentityMsg::Sign { messages, reply }`. Each method fails as [`Addr::call`] does.
 ///
-/// If an incarnation dies while handling a request, it is resent to the next one. `once` disables that for
+/// If the actor dies while handling a request, the request is resent after the restart. `once` disables that for
 /// non-idempotent requests; `once if progress.is_some()` disables it conditionally.
 ///
 /// [`Addr::call`]: crate::messages::addr::Addr::call

@@ -2,7 +2,7 @@
 
 use crate::messages::addr::ActorMessage;
 
-/// Requests to the store actor, of which there are none.
+/// Uninhabited message type of the store (database) actor, which accepts no requests.
 #[derive(Debug)]
 pub enum StoreMsg {}
 

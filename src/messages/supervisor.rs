@@ -72,7 +72,7 @@ pub struct HandledMessageTotals {
     pub time: Duration,
 }
 
-/// One node of the supervision tree.
+/// Status of one actor or child process in the supervision tree.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ActorInfo {
     /// Actor name, unique within the node.
@@ -126,7 +126,7 @@ pub enum InjectFaultError {
     CannotFreezeRoot,
     /// Child processes can only be killed, not frozen.
     #[error(
-        "engines and agents can only be killed; to freeze an engine, send SIGSTOP to its process"
+        "only a kill can be injected into an engine or agent; to freeze an engine, send SIGSTOP to its process"
     )]
     CannotFreezeProcess,
 }
@@ -136,8 +136,8 @@ requests! {
     SupervisorMsg {
         /// Returns the supervision tree: the children in start order, with their descendants.
         tree => Tree {} -> Vec<ActorInfo>;
-        /// Injects a fault into the actor `name`, and replies once it is sent. A failing supervisor takes its
-        /// descendants with it.
+        /// Injects a fault into the actor `name`, and replies once the fault is sent. If a supervisor fails, its descendants
+        /// stop too.
         inject_fault => InjectFault { name: String, fault: InjectableFault } -> Result<(), InjectFaultError>, once;
     }
 }

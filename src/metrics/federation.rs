@@ -13,7 +13,8 @@ use crate::metrics::{Metrics, saturating_gauge_value};
 /// Prometheus label for the outcome of a consensus proposal.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ProposalOutcomeLabel {
-    /// `committed`, `rejected` or `expired`; `repeated` if it was already known, `failed` if it could not be stored.
+    /// Outcome of the proposal: `committed`, `rejected` or `expired`; `repeated` if it was already known, `failed` if it
+    /// could not be stored.
     pub outcome: &'static str,
 }
 

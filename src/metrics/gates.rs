@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 pub struct GateLabels {
     /// The gate's name.
     pub gate: &'static str,
-    /// `passed`, `unavailable` if there was nothing to evaluate, or a reject code.
+    /// Verdict of the gate: `passed`, a reject code, or `unavailable` if there was nothing to evaluate.
     pub outcome: &'static str,
 }
 

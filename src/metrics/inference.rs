@@ -22,7 +22,7 @@ pub struct BackendLabel {
 pub struct BackendAttemptLabels {
     /// The backend's name.
     pub backend: String,
-    /// `ok`, `unavailable`, `busy`, `open`, `timeout`, `cancelled` or `failed`.
+    /// Outcome of the attempt: `ok`, `unavailable`, `busy`, `open` (circuit breaker), `timeout`, `cancelled` or `failed`.
     pub outcome: &'static str,
 }
 

@@ -12,14 +12,14 @@ const OUTCOMES: [&str; 5] = ["answered", "begun", "abandoned", "failed", "denied
 
 /// Request and token counters per account; cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct LedgerMeter {
+pub struct UsageLedgerMeter {
     requests: Family<[(&'static str, String); 2], Counter>,
     tokens: Family<[(&'static str, String); 1], Counter>,
 }
 
 impl Metrics {
     /// Returns the request and token counters per account.
-    pub fn ledger_meter(&self) -> LedgerMeter {
+    pub fn ledger_meter(&self) -> UsageLedgerMeter {
         self.0.ledger.clone()
     }
 }
@@ -28,7 +28,7 @@ fn account_outcome_labels(account: &str, outcome: &str) -> [(&'static str, Strin
     [("account", account.to_owned()), ("outcome", outcome.to_owned())]
 }
 
-impl LedgerMeter {
+impl UsageLedgerMeter {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let meter = Self::default();
         registry.register("requests", "Requests by account and outcome", meter.requests.clone());

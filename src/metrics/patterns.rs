@@ -14,7 +14,7 @@ use crate::metrics::{Metrics, ProposalOutcomeLabel, saturating_gauge_value};
 /// Label: reason for removing a pattern.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RemovalReasonLabel {
-    /// `forgotten` or `evicted`.
+    /// Reason for the pattern's removal: `forgotten` (deleted on request) or `evicted` (to free space).
     reason: &'static str,
 }
 

@@ -22,16 +22,16 @@ struct BuildLabels {
     arch: &'static str,
 }
 
-/// Status of the store, for metrics and health checks.
+/// Status of the store (the node's database), for metrics and health checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreStatus {
     /// Free bytes on the store's disk.
     pub free_bytes: Option<u64>,
     /// Minimum free disk space, in bytes, below which no new envelopes are stored.
     pub free_bytes_min: u64,
-    /// Whether writes are accepted.
+    /// Whether the node's database accepts writes.
     pub is_writable: bool,
-    /// Number of operations queued for the writer.
+    /// Number of operations queued for the database's writer.
     pub waiting: u64,
     /// Reason why the store currently accepts no new envelopes, if it does not.
     pub refusal: Option<String>,
@@ -51,7 +51,7 @@ pub(super) struct MetricScrapeCallbacks {
 }
 
 impl MetricScrapeCallbacks {
-    /// Updates the gauges whose values change over time.
+    /// Runs the registered callback, if any, that updates the gauges of the inference backends.
     pub(super) fn refresh_backend_gauges(&self) {
         if let Some(set) = &*self.backends.load() {
             set();
@@ -95,7 +95,7 @@ impl Metrics {
         let _ = self.0.sources.process.set(Box::new(read));
     }
 
-    /// Sets the source of the store metrics, which returns `None` once the store is closed.
+    /// Sets the callback that supplies the database metrics. The callback returns `None` once the database is closed.
     pub fn set_store_status_source(
         &self,
         read: impl Fn() -> Option<StoreStatus> + Send + Sync + 'static,

@@ -33,7 +33,7 @@ pub(super) struct EmbeddingModel {
 }
 
 impl EmbeddingModel {
-    /// Tests the configured model in an engine process; `None` if no model is configured.
+    /// Loads the configured embedding model in an engine process to check it and get its id; `None` if no model is configured.
     ///
     /// # Errors
     /// When the model cannot be used. There is no fallback, since another embedder's vectors would be incompatible.
@@ -64,7 +64,7 @@ impl NodeEmbedder {
     fn embed_with_engine(&self, model: &EmbeddingModel, text: &str) -> Result<Vec<f64>, String> {
         // The edge actor would load the new files, whose vectors are incompatible with the stored ones.
         if FileSetFingerprint::for_model(&model.dir).ok() != model.stamp {
-            return Err("the files of embedding.model have changed; restart the node".to_owned());
+            return Err("the embedding model's files have changed; restart the node".to_owned());
         }
         let task =
             EmbedOrRerankInput { query: None, inputs: vec![text.to_owned()], truncate: true };

@@ -10,8 +10,8 @@ use tracing::warn;
 
 use crate::node::StartError;
 
-/// Opens, unlocks and loads the keystore, so that errors surface before any actor starts. If the store records an
-/// identity and the keys are missing, fails instead of generating a new identity.
+/// Opens, unlocks and loads the keystore, so that errors surface before any actor starts. If the node's database records an
+/// identity whose signing keys are missing, fails instead of generating a new identity.
 pub(super) async fn open_keystore(
     config: &bizra_config::NodeConfig,
     passphrase: Option<Passphrase>,

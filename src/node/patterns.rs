@@ -13,7 +13,7 @@ use crate::actors::pattern_memory::{PatternService, PatternServiceDeps};
 use crate::messages::event::EventBus;
 use crate::metrics::Metrics;
 
-/// Creates the pattern service. All incarnations share it, so the in-memory index and the store stay consistent.
+/// Creates the pattern service. It survives restarts of its actor, so the in-memory index and the database stay consistent.
 pub(super) fn build_pattern_service(
     config: &Config,
     store: &Arc<Store>,

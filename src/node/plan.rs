@@ -17,7 +17,7 @@ use crate::messages::event::EventBus;
 use crate::metrics::Metrics;
 use crate::supervisor::{ChildSpec, LivenessSettings, SupervisorSettings, nested_supervisor_spec};
 
-/// Name of the supervisor group of the router and the backends.
+/// Name of the nested supervisor over the inference router and the inference backends.
 pub(super) const INFERENCE: &str = "inference";
 
 /// Names of all actors except those of model servers, which are named in the configuration.
@@ -50,7 +50,7 @@ pub(super) fn actor_names(servers: &[RemoteBackend]) -> Vec<String> {
     before.iter().copied().chain(servers).chain(after.iter().copied()).map(str::to_owned).collect()
 }
 
-/// Mailbox slots added to a backend's parallelism, so that prompts cannot crowd out requests such as listing models.
+/// Mailbox slots added to a backend's parallelism, so that generation requests cannot crowd out others, such as listing models.
 const MAILBOX_HEADROOM: usize = 32;
 
 /// Builds child specs according to the `[supervisor]` configuration.

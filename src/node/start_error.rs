@@ -24,10 +24,10 @@ pub enum StartError {
     /// The data directory is in use or cannot be used.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// The store cannot be opened.
+    /// The node's database cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The file with the URL of the webhook cannot be used.
+    /// The file with the URL of the alert webhook (`hunter.webhook_file`) cannot be used.
     #[error("hunter.webhook_file: {0}")]
     Webhook(String),
     /// The audit log cannot be used.
@@ -64,7 +64,7 @@ pub enum StartError {
     /// The configured directory contains no usable embedding model.
     #[error("embedding.model: {0}")]
     Embedding(String),
-    /// A setting of `inference.redaction` cannot be used, or its key cannot be written.
+    /// A setting of `inference.redaction` cannot be used, or the redaction key file cannot be written.
     #[error("{0}")]
     Redaction(String),
     /// A configured host or origin is invalid.
@@ -78,7 +78,7 @@ pub enum StartError {
         /// Names of all actors.
         known: Vec<String>,
     },
-    /// The address is in use or not local to this machine.
+    /// The HTTP listen address is in use or does not belong to this machine.
     #[error("cannot listen on {address}: {source}; choose another with --host and --port")]
     Bind {
         /// Address that the node tried to listen on.
@@ -97,7 +97,7 @@ pub enum StartError {
         /// Configuration key that is missing.
         lacks: &'static str,
     },
-    /// The address is not loopback and TLS is off, so tokens would be sent in cleartext.
+    /// The HTTP listen address is not loopback and TLS is off, so bearer tokens would be sent in cleartext.
     #[error(
         "http.host: {0} can be reached by other machines, and without TLS an eavesdropper can \
          read the API token; add --tls-cert FILE and --tls-key FILE, or add --insecure (http.insecure \

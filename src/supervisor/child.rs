@@ -51,7 +51,7 @@ pub(super) trait ChildLauncher: Send + Sync {
         generation: u64,
         register_cell: RegisterActorCellFn,
     ) -> LaunchFuture;
-    /// Whether the launch is expected to complete on its first poll.
+    /// Whether the future that starts the child is expected to complete on its first poll, so that no task need be spawned.
     fn starts_on_first_poll(&self) -> bool;
     fn mark_killed(&self, generation: u64);
     fn detach_incarnation(&self, generation: u64, is_final_exit: bool);
@@ -75,7 +75,7 @@ struct ChildGenerationTracker {
 pub struct ChildSpec {
     pub(super) name: ActorName,
     pub(super) rules: ChildRestartPolicy,
-    /// Grace period for stopping before it is killed.
+    /// Time that the child actor gets to stop gracefully before it is killed.
     pub(super) stop_grace: Duration,
     /// Start count and running state of the child, preserved when the supervisor restarts.
     history: Arc<ChildGenerationTracker>,

@@ -54,26 +54,26 @@ impl Constitution {
         self.inner.harm_score_max().value()
     }
 
-    /// TOML source of the document.
+    /// TOML source of the constitution.
     #[getter]
     fn text(&self) -> &str {
         self.text.as_deref().unwrap_or(domain::DEFAULT_TOML)
     }
 
-    /// Document version, such as "1.0.0".
+    /// Version of the constitution, such as "1.0.0".
     #[getter]
     fn version(&self) -> &str {
         self.inner.version()
     }
 
-    /// Domain-separated digest of the canonical form, 64 hex digits. Envelopes and receipts refer to it.
+    /// Domain-separated digest of the constitution's canonical form, 64 hex digits. Envelopes and gate receipts refer to it.
     #[getter]
     fn digest(&self) -> String {
         self.inner.digest().to_hex()
     }
 
-    /// Rules in document order, as dictionaries with id, name, target, metric, comparator, threshold, enforcement and
-    /// penalty.
+    /// The constitution's rules in document order, as dictionaries with id, name, target, metric, comparator,
+    /// threshold, enforcement and penalty.
     #[getter]
     fn rules<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         json_to_python(py, &json!(self.inner.rules()))

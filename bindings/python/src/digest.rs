@@ -6,7 +6,7 @@ use pyo3::prelude::*;
 use crate::error::{Result, catch_panic_without_gil, run_catching_panic};
 use crate::input::BytesArg;
 
-/// Largest input that is hashed with the GIL held, because releasing it would take longer.
+/// Maximum input size in bytes that is hashed with the GIL held; releasing the GIL would take longer than the hash.
 const INLINE_BYTES_MAX: usize = 4096;
 
 /// Returns the domain-separated digest of a message: BLAKE3 over ``bizra-pci-v1:`` and the message.

@@ -95,9 +95,9 @@ impl PCIEnvelope {
 
     /// Verifies the format, sender and key, TTL, timestamp, content hash, signature and, if given, the audience.
     ///
-    /// ``now`` is the time of the check in Unix seconds, by default the current time. Replays are not detected here:
-    /// only a node records the envelopes that it has consumed. Pass ``fresh=False`` to accept an envelope past its TTL, such
-    /// as that of a stored answer.
+    /// ``now`` is the time of the check in Unix seconds, by default the current time. Replay attacks are not detected
+    /// here: only a node records the envelopes that it has consumed. Pass ``fresh=False`` to accept an envelope past
+    /// its TTL, such as that of a stored answer.
     #[pyo3(signature = (*, now=None, audience=None, fresh=true))]
     fn verify(
         &self,
@@ -133,7 +133,7 @@ impl PCIEnvelope {
         py.import("json")?.call_method1("loads", (&self.json,))
     }
 
-    /// Envelope id: ``pci_`` and 32 hex digits. Also serves as the replay nonce.
+    /// Envelope id: ``pci_`` and 32 hex digits. Also serves as the nonce against replay attacks.
     #[getter]
     fn id(&self) -> String {
         string_or_empty(&self.fields["id"])
@@ -215,7 +215,7 @@ impl PCIEnvelope {
         })
     }
 
-    /// The signature, 128 hex digits.
+    /// Ed25519 signature of the envelope, 128 hex digits.
     #[getter]
     fn signature(&self) -> String {
         string_or_empty(&self.fields["signature"])

@@ -16,13 +16,13 @@ pub(crate) enum ExceptionClass {
     GateRejected,
     /// Temporarily unavailable or overloaded.
     Unavailable,
-    /// The named item does not exist.
+    /// The requested item, such as a pattern, does not exist.
     NotFound,
-    /// The deadline passed.
+    /// The call did not complete before its deadline.
     Timeout,
     /// Permission denied, or a private file that other users can access or own.
     Forbidden,
-    /// A file or a store could not be read or written.
+    /// A file or the node's persistent storage could not be read or written.
     StorageError,
     /// A bug in this package.
     InternalError,

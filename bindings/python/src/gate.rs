@@ -12,7 +12,7 @@ use crate::error::{Error, Result, catch_panic_without_gil, json_to_python, run_c
 use crate::input::{BytesArg, parse_score};
 use crate::verdict::GateResult;
 
-/// Largest content that is checked with the GIL held: at most five microseconds, including scoring.
+/// Maximum content size in bytes that the gates check with the GIL held; such a check takes at most five microseconds.
 const INLINE_BYTES_MAX: usize = 256;
 
 /// Sequence of gates (content checks) that enforces a constitution (policy document), by default the built-in one.
@@ -89,7 +89,7 @@ impl GateChain {
         Ok(gate_results(&receipt))
     }
 
-    /// Like verify(), but returns the full receipt: verdict, rejection reason and findings.
+    /// Like verify(), but returns the full gate receipt: verdict, rejection reason and findings.
     #[pyo3(signature = (content, snr_score=None, ihsan_score=None, *, content_type="json", profile="check", sources=None))]
     #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn check(
@@ -211,7 +211,7 @@ impl GateReceipt {
         self.0.constitution_digest().to_hex()
     }
 
-    /// Digest of the content, 64 hex digits.
+    /// Digest of the content that the gates checked, 64 hex digits.
     #[getter]
     fn input_hash(&self, py: Python<'_>) -> Result<String> {
         catch_panic_without_gil(py, || Ok(self.0.input_hash().to_hex()))

@@ -93,7 +93,7 @@ impl NodeIdentity {
     /// Loads an identity from a file written by save() or by a node's keystore.
     ///
     /// Raises PermissionError if the file is readable by others, is a link, or belongs to another user. Raises
-    /// InvalidInput if it is encrypted: only its node can use it.
+    /// InvalidInput if the file is encrypted: only the node that wrote it can use it.
     #[staticmethod]
     fn load(py: Python<'_>, path: PathBuf) -> PyResult<Self> {
         Ok(catch_panic_without_gil(py, || {

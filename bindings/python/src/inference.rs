@@ -105,7 +105,7 @@ impl ModelTier {
     }
 }
 
-/// Selects the tier that should serve a prompt.
+/// Selector of the backend tier (edge, local or pool) that should serve a prompt.
 #[pyclass(module = "bizra", frozen)]
 pub(crate) struct ModelSelector;
 

@@ -142,7 +142,7 @@ impl PyNodeHandle {
         self.0.is_running()
     }
 
-    /// Returns the supervision tree.
+    /// Returns the supervision tree of the node's actors.
     fn actors(&self, timeout: Option<f64>) -> PyResult<Call> {
         Ok(actors::supervision_tree(&self.0, timeout)?)
     }

@@ -23,7 +23,7 @@ use crate::error::{Error, ExceptionClass, Result, catch_panic_without_gil};
 /// In-memory pattern store: texts with caller-supplied embeddings, searched by cosine similarity.
 ///
 /// Holds up to 100,000 patterns and 512 MiB; when full, it evicts the least valuable ones. Embeddings of different
-/// dimensions are never compared. Node has a persistent store that computes embeddings itself.
+/// dimensions are never compared. The class Node has a persistent pattern store that computes embeddings itself.
 #[pyclass(module = "bizra", frozen)]
 pub(crate) struct PatternMemory {
     source: PatternSubmitterName,
@@ -37,7 +37,7 @@ struct PatternMemoryState {
 }
 
 impl PatternMemory {
-    /// Locks the state. Call only without the GIL, so that the lock holder never waits for the GIL.
+    /// Locks the state of the pattern memory. Call only without the GIL, so that the lock holder never waits for the GIL.
     fn lock(&self) -> MutexGuard<'_, PatternMemoryState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -243,7 +243,7 @@ impl PatternSearchResult {
     }
 
     /// Near-duplicates of this pattern, as pairs of id and cosine similarity. They may state the opposite in nearly the
-    /// same words. Found among the results and a few runners-up.
+    /// same words. Only the search results and the next few matches are compared.
     #[getter]
     fn similar(&self) -> Vec<(String, f64)> {
         self.similar.clone()

@@ -23,7 +23,7 @@ use crate::error::{Error, Result, catch_panic_without_gil};
 pub(crate) struct PreferenceTracker(Mutex<PreferenceProfile>);
 
 impl PreferenceTracker {
-    /// Locks the profile. Call only without the GIL, so that the lock holder never waits for the GIL.
+    /// Locks the user's preference profile. Call only without the GIL, so that the lock holder never waits for the GIL.
     fn lock(&self) -> MutexGuard<'_, PreferenceProfile> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -36,10 +36,10 @@ impl PreferenceTracker {
         Self(Mutex::default())
     }
 
-    /// Records that the user chose a value.
+    /// Records that the user chose a value for a preference.
     ///
-    /// ``key`` is the name of a custom preference; the other types have a single slot, whose key is "response" or None.
-    /// Custom values are short plain-text notes; the other types have a fixed vocabulary. Any other value raises
+    /// ``key`` is the name of a custom preference; every other preference type has a single key, given as "response" or
+    /// None. Custom values are short plain-text notes; the other types have a fixed vocabulary. Any other value raises
     /// InvalidInput, which lists the valid ones.
     #[pyo3(signature = (pref_type, key, value))]
     fn observe(
@@ -116,7 +116,7 @@ impl PreferenceTracker {
         Ok(list)
     }
 
-    /// Deletes the values of one key, of one type, or all values. Returns the number deleted.
+    /// Deletes the observed values of one preference key, of one preference type, or all of them. Returns the number deleted.
     #[pyo3(signature = (pref_type=None, key=None))]
     fn forget(&self, py: Python<'_>, pref_type: Option<&str>, key: Option<&str>) -> Result<usize> {
         catch_panic_without_gil(py, || {

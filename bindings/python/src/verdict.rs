@@ -61,7 +61,7 @@ impl GateResult {
         }
     }
 
-    /// Evaluated score, 0 to 1; None if there was none.
+    /// Score that the gate evaluated, 0 to 1; None if the gate had no score.
     #[getter]
     fn score(&self) -> Option<f64> {
         self.0.score.map(Score::value)

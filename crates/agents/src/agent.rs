@@ -21,7 +21,7 @@ const LINE_BYTES_MAX: usize = 512;
 /// and sent to members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentEvent {
-    /// The first event, with the launch input.
+    /// The first event that an agent receives, with the input text given at launch.
     Start(String),
     /// A message from a person or another agent.
     Message(InboxMessage),
@@ -103,7 +103,7 @@ pub struct Agent {
     pub usage: AgentUsage,
     /// Sequence number of the agent's latest attempt to migrate to another node.
     pub hop: u32,
-    /// Key-value storage that the agent keeps between invocations (its checkpoint).
+    /// Key-value storage that the agent keeps between invocations.
     pub storage: BTreeMap<String, String>,
     /// Next start, timer or migration event for the agent, with its due time in Unix milliseconds.
     pub pending: Option<(u64, AgentEvent)>,
@@ -139,8 +139,8 @@ pub fn storage_bytes(storage: &BTreeMap<String, String>) -> u64 {
     storage.iter().map(|(key, value)| storage_entry_bytes(key, value)).sum()
 }
 
-/// Size in bytes of one entry in an agent's key-value storage: key and value plus 32, so that empty entries are not
-/// free.
+/// Size in bytes of one entry in an agent's key-value storage: key and value plus 32, so that empty entries use quota
+/// too.
 pub fn storage_entry_bytes(key: &str, value: &str) -> u64 {
     (key.len() + value.len() + 32) as u64
 }
@@ -151,9 +151,9 @@ pub fn storage_entry_bytes(key: &str, value: &str) -> u64 {
 pub struct AgentExitResult {
     /// Whether the agent ended by itself, with a result.
     pub is_done: bool,
-    /// The result, or the reason for the termination.
+    /// The agent's result, or the reason why the agent was terminated.
     pub text: String,
-    /// The outcome as an envelope, sealed by the node where the agent ended; null until it is sealed.
+    /// The agent's outcome as an envelope, signed by the node where the agent ended; null until it is signed.
     #[schema(value_type = Option<Object>)]
     pub envelope: Option<Value>,
 }
@@ -166,7 +166,7 @@ impl AgentExitResult {
 
     /// Whether the envelope is valid, signed with `public_key` and carries exactly this outcome.
     ///
-    /// Its age is not checked, because delivery to the home node can take long.
+    /// The envelope's age is not checked, because delivery to the node that launched the agent can take long.
     pub fn has_valid_envelope(&self, permit: &AgentPermit, public_key: &str) -> bool {
         let any_time = VerifyOptions { future_ms_max: i64::MAX / 2, ..VerifyOptions::default() };
         self.envelope.as_ref().is_some_and(|envelope| {

@@ -13,7 +13,7 @@ use crate::agent::AgentError;
 /// Maximum lifetime of an agent: 366 days, in seconds.
 pub const SECONDS_MAX: u64 = 366 * 86_400;
 
-/// Capabilities and quotas granted to a sandboxed agent. Quotas cover the agent's whole lifetime. Unknown keys are
+/// Capabilities and quotas granted to a sandboxed agent. Quotas cover the agent's whole lifetime. Unknown fields are
 /// rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -128,7 +128,7 @@ pub struct AgentPermit {
     pub name: String,
     /// Digest of the WebAssembly component.
     pub code: String,
-    /// Upper bound on capabilities and quotas.
+    /// Upper bound on the agent's capabilities and quotas.
     pub grant: AgentCapabilityGrant,
     /// Start of the agent's lifetime, in Unix milliseconds.
     pub issued_ms: u64,
@@ -195,7 +195,8 @@ impl AgentPermit {
     }
 }
 
-/// Whether `signature` by `key` is valid for a permit statement or a receipt. Key and signature are in hex.
+/// Whether `signature` by `key` is valid for `statement`: the signed bytes of an agent's permit or migration
+/// acknowledgement. Key and signature are in hex.
 pub fn is_valid_signature(key: &str, statement: &[u8], signature: &str) -> bool {
     let verify = |key: PublicKey| {
         key.verify(SignaturePurpose::Agent, statement, &Signature::from_hex(signature)?)
@@ -203,7 +204,8 @@ pub fn is_valid_signature(key: &str, statement: &[u8], signature: &str) -> bool 
     PublicKey::from_hex(key).and_then(verify).is_ok()
 }
 
-/// Validates an agent or tool name. Two names together fit the 64 characters that clients allow for a tool name.
+/// Validates an agent or tool name. An agent name and a tool name together fit the 64 characters that clients allow for
+/// a tool name.
 ///
 /// # Errors
 /// Unless the name has 1 to 24 of `a-z`, `0-9` and `-`, and starts with a letter.

@@ -90,7 +90,7 @@ pub enum AgentLocation {
     Here,
     /// Still on this node, but suspended for a migration.
     Leaving(AgentMigrationTarget),
-    /// In the commit phase: the node with this peer id may have taken the agent over.
+    /// A migration is in its commit phase: the destination, whose peer id this holds, may have taken the agent over.
     InDoubt(AgentMigrationTarget, String),
     /// The agent has migrated away. Holds the destination's signed acknowledgement, which is empty if the agent was
     /// killed during the commit phase.
@@ -106,7 +106,7 @@ pub struct AgentRecord {
     pub location: AgentLocation,
     /// Peer id of the node that launched the agent; `None` if that is this node.
     pub home: Option<String>,
-    /// Tools that the agent offers to models while it is on its home node.
+    /// Tools that the agent offers to models while it is on the node that launched it.
     pub tools: Vec<Tool>,
     /// Fencing token, incremented whenever in-flight work for the agent becomes stale.
     pub version: u64,
@@ -225,7 +225,7 @@ pub enum PersistedAgentEntry {
     Decision(bool, u64),
 }
 
-/// An agent's optional reply, or the error of its turn.
+/// An agent's optional reply, or the error of the invocation that handled the message.
 pub type AgentReply = Result<Option<String>, String>;
 
 /// Output of an agent state transition: rows to persist and replies to send.
@@ -244,7 +244,7 @@ impl AgentWritesAndReplies {
             .insert(record.id().to_owned(), Some(PersistedAgentEntry::Agent(Box::new(record))));
     }
 
-    /// Stores a new version of the record. If the agent has ended or left, waiting senders get an error.
+    /// Stores a new version of an agent's record. If the agent has ended or left, waiting senders get an error.
     fn put_updated_agent_record(mut self, mut record: AgentRecord, now_ms: u64) -> Self {
         (record.version, record.changed_ms) = (record.version + 1, now_ms);
         if !record.is_active() {
@@ -335,7 +335,8 @@ impl AgentRegistry {
 
     /// Finds an agent by id, or by name among those launched here, preferring a live one and then the latest.
     ///
-    /// A visitor cannot claim a name. It is addressed as `NAME@` plus at least eight leading digits of its id.
+    /// An agent launched on another node cannot claim a name. That agent is addressed as `NAME@` plus at least eight
+    /// leading digits of its id.
     ///
     /// # Errors
     /// [`AgentError::Unknown`].
@@ -376,7 +377,7 @@ impl AgentRegistry {
         }
     }
 
-    /// Returns the agent's current record, or `None` if its version or hop count has changed since the snapshot `snapshot`.
+    /// Returns the agent's current record, or `None` if its version or migration count has changed since `snapshot`.
     fn current_record_if_unchanged(&self, snapshot: &AgentRecord) -> Option<AgentRecord> {
         let is_same = |it: &&Arc<AgentRecord>| {
             (it.version, it.agent.hop) == (snapshot.version, snapshot.agent.hop)
@@ -422,7 +423,7 @@ impl AgentRegistry {
         Ok(())
     }
 
-    /// Launches an agent with this node as its home.
+    /// Launches an agent on this node, which becomes its home node.
     ///
     /// # Errors
     /// When the name is taken, the node is at capacity, or the input or tools are invalid.
@@ -587,10 +588,11 @@ impl AgentRegistry {
         });
     }
 
-    /// Terminates an agent. A remote agent can only be abandoned, by its home node, which then refuses its return.
+    /// Terminates an agent. An agent that has migrated away can only be abandoned: the node that launched it then
+    /// refuses its return.
     ///
     /// # Errors
-    /// When the agent is unknown, or is a visitor that has left.
+    /// When the agent is unknown, or was launched on another node and has left this one.
     pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentWritesAndReplies, AgentError> {
         let seen = self.find(name)?;
         let reason = match &seen.location {
@@ -672,7 +674,8 @@ impl AgentRegistry {
         changes
     }
 
-    /// Source side: aborts an uncommitted migration. The agent resumes here with [`AgentEvent::TripFailed`].
+    /// Aborts an agent's outgoing migration that has not been committed. The agent resumes here with
+    /// [`AgentEvent::TripFailed`].
     pub fn abort_migration(
         &self,
         expected_record: &AgentRecord,
@@ -736,9 +739,9 @@ impl AgentRegistry {
         })
     }
 
-    /// Destination side: validates an offered agent and returns the record that it would get.
+    /// Validates an agent that asks to migrate to this node, and returns the record that would be stored for the agent.
     ///
-    /// `issuer` is the peer id of the other member whose key the permit names, if there is one.
+    /// `issuer` is the peer id of the member whose public key signed the agent's permit, if that is another member.
     ///
     /// # Errors
     /// The reason for refusing the agent.
@@ -808,7 +811,8 @@ impl AgentRegistry {
     /// Destination side of a migration: accepts or refuses attempt `hop` from the peer `source`, irrevocably and
     /// idempotently.
     ///
-    /// The agent is accepted if there is an `validated_record`, which [`AgentRegistry::validate_incoming_agent`] must just have returned.
+    /// The agent is accepted if `validated_record` is given, which [`AgentRegistry::validate_incoming_agent`] must just
+    /// have returned.
     ///
     /// # Errors
     /// When the limit on retained decisions for `source` is reached.

@@ -28,7 +28,8 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 
 use crate::turn::{AgentHost, AgentInvocationOutcome, CODE_BYTES_MAX};
 
-/// Protocol version. Raise the suffix when a message changes: the two binaries are built separately.
+/// Version of the protocol between the node and its sandbox process. Raise the suffix when a message changes: the node
+/// and `bizra-sandbox` are built separately.
 pub const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "/1");
 
 /// Exit code of the sandbox process if its arguments are not `serve` followed by the protocol [`VERSION`].
@@ -134,7 +135,7 @@ impl SandboxChannel {
     }
 }
 
-/// Passes one end of a channel over the control socket.
+/// Passes the Unix socket `channel` to the sandbox process over the `control` socket.
 ///
 /// # Errors
 /// As `sendmsg(2)`.
@@ -146,7 +147,7 @@ pub fn send_channel_socket(control: BorrowedFd<'_>, channel: &UnixStream) -> io:
     Ok(())
 }
 
-/// Blocks until the node passes a Unix socket over the `control` socket, and answers its pings meanwhile.
+/// Blocks until the node passes a Unix socket over the `control` socket, and answers the node's pings meanwhile.
 ///
 /// # Errors
 /// When the control socket closes.

@@ -16,15 +16,15 @@ pub const CODE_BYTES_MAX: usize = 32 << 20;
 /// Input of a turn: one invocation of a sandboxed agent to handle one event.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AgentInvocationInput {
-    /// State of the agent before the turn; see [`AgentInvocationEffects::unchanged`].
+    /// State of the agent before this invocation; see [`AgentInvocationEffects::unchanged`].
     pub before: AgentInvocationEffects,
     /// The agent's capabilities and quotas on this node.
     pub grant: AgentCapabilityGrant,
     /// The event to handle.
     pub event: AgentEvent,
-    /// Start of the turn, in Unix milliseconds.
+    /// Start of the agent invocation, in Unix milliseconds.
     pub now_ms: u64,
-    /// Wall-clock limit, including host calls.
+    /// Wall-clock limit of the agent invocation, including host calls.
     pub timeout: Duration,
 }
 
@@ -70,7 +70,7 @@ pub enum AgentInvocationError {
     /// A quota of the permit is exhausted, which terminates the agent.
     #[error("the agent exhausted a quota: {0}")]
     Spent(String),
-    /// The guest trapped, returned an error or took too long.
+    /// The agent's WebAssembly code trapped, returned an error or took too long.
     #[error("{0}")]
     Failed(String),
 }
@@ -78,11 +78,11 @@ pub enum AgentInvocationError {
 /// Side effects of a turn (one agent invocation). Usage and log apply even if the turn fails.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct AgentInvocationEffects {
-    /// Cumulative usage, including this turn.
+    /// The agent's cumulative resource usage, including this invocation.
     pub usage: AgentUsage,
-    /// The agent's log lines, including those written during this turn.
+    /// The agent's log lines, including those written during this invocation.
     pub log: AgentLog,
-    /// The agent's key-value storage, including this turn's changes.
+    /// The agent's key-value storage, including the changes of this invocation.
     pub storage: BTreeMap<String, String>,
     /// Envelope id and content hash of the latest model answers; see [`Agent::proofs`].
     pub proofs: Vec<(String, String)>,
@@ -91,7 +91,7 @@ pub struct AgentInvocationEffects {
 }
 
 impl AgentInvocationEffects {
-    /// Effects of a turn that changes nothing.
+    /// Returns the effects of an agent invocation that changes nothing.
     pub fn unchanged(agent: &Agent) -> Self {
         let (log, storage, proofs) =
             (agent.log.clone(), agent.storage.clone(), agent.proofs.clone());
@@ -107,7 +107,7 @@ pub fn wasm_component_digest(bytes: &[u8]) -> String {
 /// Checks that `grant` allows every interface in `imports`.
 ///
 /// # Errors
-/// [`AgentError::Invalid`] with the import and the key that would grant it.
+/// [`AgentError::Invalid`] with the import and the permit field that would allow it.
 pub fn check_imports(imports: &[String], grant: &AgentCapabilityGrant) -> Result<(), AgentError> {
     for import in imports {
         let key = match import.split(['/', '@']).nth(1) {

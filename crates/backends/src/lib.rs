@@ -31,7 +31,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 pub mod anthropic;
-/// Local GGUF models, each served by an engine process.
+/// GGUF models that the node runs itself, each served by an engine process.
 pub mod edge {
     pub mod built_in;
     pub mod catalogue;

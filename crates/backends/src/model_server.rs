@@ -56,7 +56,8 @@ pub enum ModelServer {
     Anthropic(anthropic::AnthropicServer),
 }
 
-/// Streaming response from a model server or local engine. Dropping it closes the connection, which cancels generation.
+/// Streaming response from a model server or one of the node's own engines. Dropping it closes the connection, which
+/// cancels generation.
 #[derive(Debug)]
 pub enum ServerStream {
     /// Stream from an Ollama server.
@@ -145,8 +146,8 @@ impl ModelServer {
         }
     }
 
-    /// Loads or unloads `model`; see [`ollama::OllamaServer::load_with_keep_alive`]. Returns `false` if this kind of server does
-    /// not support that.
+    /// Loads `model` into the server's memory or unloads it; see [`ollama::OllamaServer::load_with_keep_alive`].
+    /// Returns `false` if this kind of server does not support that.
     ///
     /// # Errors
     /// If the server is unreachable or rejects the request.

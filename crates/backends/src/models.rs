@@ -54,7 +54,7 @@ pub use part::{StopFlag, StopOnDrop};
 use crate::edge::llama_server::LlamaServerSettings;
 use crate::models::caches::ExternalModelCaches;
 
-/// Name of the store's subdirectory in the data directory.
+/// Name of the model store's subdirectory in the data directory.
 const DIR_NAME: &str = "models";
 /// Maximum attempts to take a shared lock on a model file.
 const LOCK_ATTEMPTS: usize = 50;
@@ -63,7 +63,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 /// Chunk size for file I/O, in bytes. Free disk space and cancellation are checked between chunks.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Model that is installed in the store.
+/// Model that is installed in the model store, the node's directory of model files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstalledModel {
     /// Name of the model in the store.
@@ -121,12 +121,12 @@ pub fn installed_models(data_dir: &Path) -> Result<Vec<InstalledModel>, ModelSto
 /// Shared lock that protects a model file from removal until it is dropped or the process exits.
 #[derive(Debug)]
 pub struct ModelFileLock {
-    /// Closing the file releases the lock.
+    /// Open handle of the locked model file; closing it releases the lock.
     _file: File,
 }
 
-/// Marks the file at `path` as in use by this process, so that the store lists it as loaded and removes it only with
-/// `--force`. Works on any file; blocks for about 100 ms at most.
+/// Marks the file at `path` as in use by this process, so that the model store lists it as loaded and removes it only
+/// with `--force`. Works on any file; blocks for about 100 ms at most.
 ///
 /// # Errors
 /// If the file cannot be opened or locked.
@@ -163,8 +163,8 @@ pub fn load_catalogue(path: Option<&Path>) -> Result<ModelCatalogue, ModelStoreE
 }
 
 impl ModelStore {
-    /// Opens the store in `data_dir`, which will keep `free_bytes_min` bytes of the disk free. Creates no directories
-    /// yet.
+    /// Opens the model store in `data_dir`. Its writes leave at least `free_bytes_min` bytes of the disk free. Creates
+    /// no directories yet.
     pub fn new(data_dir: &Path, free_bytes_min: u64) -> Self {
         let free = Arc::new(available_disk_bytes);
         Self {
@@ -176,14 +176,14 @@ impl ModelStore {
         }
     }
 
-    /// Opens the store of the node that `config` describes.
+    /// Opens the model store of the node that `config` describes.
     pub fn from_config(config: &Config) -> Self {
         let store = Self::new(&config.node.data_dir, config.store.free_bytes_min);
         Self { edge: Some(Arc::new(config.inference.edge.clone())), ..store }
             .with_external_caches(ExternalModelCaches::for_current_user())
     }
 
-    /// Makes the store list and link the models in other applications' `caches`.
+    /// Makes the model store list, and install by linking, the models in other applications' `caches`.
     #[must_use]
     pub fn with_external_caches(self, caches: ExternalModelCaches) -> Self {
         Self { caches: Arc::new(caches), ..self }
@@ -373,7 +373,7 @@ impl ModelStore {
         self.dir.join("blobs").join("sha256")
     }
 
-    /// Returns the path at which the store keeps the file with the given SHA-256.
+    /// Returns the path at which the model store keeps the file with the given SHA-256.
     pub fn blob_path(&self, sha256: &Sha256) -> PathBuf {
         self.blobs_dir().join(sha256.to_hex())
     }
@@ -390,7 +390,7 @@ impl ModelStore {
         self.partial_dir().join(format!("{}.part", sha256.to_hex()))
     }
 
-    /// Creates the store's directories.
+    /// Creates the model store's directories.
     fn create_dirs(&self) -> Result<(), ModelStoreError> {
         for dir in [self.blobs_dir(), self.partial_dir()] {
             let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);

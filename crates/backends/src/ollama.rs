@@ -192,7 +192,7 @@ impl OllamaServer {
         })
     }
 
-    /// Sends `GET /api/{what}`, for data that ollama-rs does not expose: digests, quantization types and loaded models.
+    /// Sends `GET /api/{endpoint}`, for data that ollama-rs does not expose: digests, quantization types and loaded models.
     async fn get<T: DeserializeOwned>(&self, endpoint: &str) -> Result<T, ServerError> {
         let read = async {
             let answer = self.client.get(format!("{}api/{endpoint}", self.url)).send().await?;
@@ -205,7 +205,7 @@ impl OllamaServer {
         serde_json::from_slice(&bytes).map_err(|error| ServerError::Unreadable(error.to_string()))
     }
 
-    /// Starts a streaming chat or completion with `model`, growing `num_ctx` as needed.
+    /// Starts a streaming chat or completion with `model`, enlarging Ollama's context window (`num_ctx`) as needed.
     ///
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not respond within [`ServerTimeouts::first_token`].
@@ -404,7 +404,7 @@ struct OllamaListedModel {
     digest: Option<String>,
     #[serde(default)]
     details: OllamaListedModelDetails,
-    /// Memory that the model uses, in bytes. Like the following fields, set only for a loaded model.
+    /// Memory that the model uses, in bytes. Set only for a loaded model, as are the fields after it.
     #[serde(default)]
     size: u64,
     #[serde(default)]

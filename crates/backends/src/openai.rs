@@ -48,7 +48,7 @@ pub struct OpenAiServer {
     client: Client,
     timeouts: ServerTimeouts,
     capabilities: Arc<DetectedCapabilities>,
-    /// Whether requests to llama.cpp turn off every sampler that they do not name.
+    /// Whether requests to llama.cpp disable all samplers that the request does not set.
     pins_samplers: bool,
 }
 
@@ -289,15 +289,15 @@ impl OpenAiServer {
         self
     }
 
-    /// Makes a request's parameters determine sampling in llama.cpp, which otherwise takes further samplers from its
-    /// command line and from the model file's `general.sampling` keys.
+    /// Makes sampling in llama.cpp depend only on the request's parameters. Otherwise llama.cpp takes further samplers
+    /// from its command line and from the model file's `general.sampling` keys.
     #[must_use]
     pub fn with_fixed_sampler_chain(self) -> Self {
         Self { pins_samplers: true, ..self }
     }
 
-    /// Removes the stop strings from `body` and returns them for the node to match, if the server is llama.cpp. At
-    /// `max_tokens`, llama.cpp loses text that it withheld as a possible start of a stop string.
+    /// Removes the stop strings from `body` if the server is llama.cpp, and returns them so that the node detects them
+    /// itself. At `max_tokens`, llama.cpp loses text that it withheld as a possible start of a stop string.
     pub(crate) fn take_stop_strings(
         &self,
         request: &InferenceRequest,

@@ -5,7 +5,7 @@ use bizra_domain::inference::task::{EmbedOrRerankInput, EncoderOutputVector};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Maximum inputs per request, so that the response stays within `RESPONSE_BYTES_MAX` at 8,192 dimensions.
+/// Maximum inputs per embedding or rerank request, so that the response stays within `RESPONSE_BYTES_MAX` at 8,192 dimensions.
 const BATCH_INPUTS: usize = 64;
 
 /// Splits the inputs of an embedding or rerank task into batches, calls `send` for each and joins the results. `send`

@@ -19,7 +19,7 @@ pub(super) const MODELS_MAX: usize = 256;
 /// Maximum length of a model name in characters, the same as in a request.
 pub(super) const NAME_CHARS_MAX: usize = 256;
 
-/// Maximum size of a non-streaming response, in bytes. A model description includes a license and vocabulary metadata.
+/// Maximum size of a non-streaming response, in bytes. Allows for model metadata with a license and a vocabulary.
 pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Maximum text of one answer, in bytes, so that it fits in a signed envelope after JSON escaping.
@@ -65,8 +65,8 @@ impl ServerTimeouts {
 }
 
 impl Default for ServerTimeouts {
-    /// Returns the defaults: 2 s for what a healthy server does in milliseconds; 5 minutes to load a model, as in
-    /// Ollama; 2 minutes between tokens, during which llama.cpp may prefill another request on a slow machine.
+    /// Returns the default timeouts: 2 s to connect or list models, which normally takes milliseconds; 5 minutes to load a
+    /// model, as in Ollama; 2 minutes between tokens, during which llama.cpp may prefill another request on a slow machine.
     fn default() -> Self {
         Self {
             connect: Duration::from_secs(2),
@@ -106,7 +106,7 @@ impl std::fmt::Debug for ConnectOptions {
 pub struct ServerModelInfo {
     /// Model name, including its tag if it has one.
     pub name: String,
-    /// Modification time as the server formats it. A cached description is valid until this changes.
+    /// Modification time as the server formats it. Cached model metadata is valid until this time changes.
     pub modified_at: String,
     /// Digest of the model's files.
     pub digest: Option<String>,

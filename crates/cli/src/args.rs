@@ -89,7 +89,7 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<KeysCommand>,
     },
-    /// Print usage by account, machine and model
+    /// Print inference usage by account, machine and model
     Usage {
         /// Number of days (UTC) to report, including today; at most 400
         #[arg(long, value_name = "N", default_value_t = 1)]
@@ -107,7 +107,7 @@ pub(super) enum Command {
     Health,
     /// List anomaly alerts about the node and its clients, with suggested remedies
     Findings(FindingsArgs),
-    /// Print the events around the last failure, likely causes first
+    /// Print the events around the node's last failure, likely causes first
     Why,
     /// Print the supervision tree, or inject a fault into an actor
     Actors(ActorsArgs),
@@ -168,7 +168,7 @@ pub(super) enum Command {
     Compare {
         /// Model name, as shown by bizra peers
         model: String,
-        /// Custom prompts, which no member can have prepared for [default: eight built-in prompts]
+        /// Custom prompts, so that no member can prepare its answers in advance [default: eight built-in prompts]
         prompts: Vec<String>,
     },
     /// Test whether an OpenAI-style server runs the model that it claims; exit code 1 if not, 4 if it cannot be checked
@@ -227,7 +227,7 @@ pub(super) enum EnvelopeCommand {
         /// Require this signer: a node id or public key, as shown by bizra identity list
         #[arg(long, value_name = "NODE")]
         signer: Option<String>,
-        /// Verify inclusion in the transparency log with this tlog-proof [default: the bundle's]
+        /// File with a transparency log inclusion proof (tlog-proof) to verify [default: the proof in the bundle]
         #[arg(long, value_name = "FILE")]
         proof: Option<PathBuf>,
         /// Verifier key of the transparency log, as served at /log/key [default: the envelope's signer]
@@ -243,7 +243,7 @@ pub(super) enum EnvelopeCommand {
         /// File with an envelope, or with a response that contains one; - reads standard input
         file: PathBuf,
     },
-    /// Regenerate a signed answer locally; exit code 1 if the text differs, 4 if it cannot be checked
+    /// Regenerate a signed answer on this machine; exit code 1 if the text differs, 4 if it cannot be checked
     Replay(ReplayArgs),
     /// Check that the named model generated a signed answer; exit code 1 if not, 4 if it cannot be checked
     Check(ReplayArgs),
@@ -259,7 +259,7 @@ pub(super) enum EnvelopeCommand {
     Erase {
         /// Ids of envelopes (pci_...) or of answers (chatcmpl-..., resp_... or msg_...)
         ids: Vec<String>,
-        /// Erase all answers of this API key, even if it is revoked
+        /// Erase all answers requested with this API key, even if the key is revoked
         #[arg(long, value_name = "NAME")]
         key: Option<String>,
         /// Erase all stored answers
@@ -298,10 +298,10 @@ pub(super) struct EnvelopeExportArgs {
     pub(super) id: String,
     #[command(flatten)]
     pub(super) question: OriginalPromptArgs,
-    /// File with the node's response, which has the model's reasoning; the node does not store that
+    /// File with the node's original response, to supply the model's reasoning, which the node does not store
     #[arg(long, value_name = "FILE", group = "format")]
     pub(super) response: Option<PathBuf>,
-    /// Print every turn of the answer's conversation
+    /// Print the whole conversation that the answer belongs to
     #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
     pub(super) conversation: bool,
     /// Print an in-toto statement in a DSSE envelope instead, for tools such as cosign
@@ -413,11 +413,11 @@ pub(super) enum GatesCommand {
         /// Gate profile, the named set of gates to run [default: check if --ihsan is given, otherwise inference-output]
         #[arg(long)]
         profile: Option<String>,
-        /// Source text that must support the content; repeatable
+        /// File with a source text that must support the content; repeatable
         #[arg(long = "source", value_name = "FILE")]
         sources: Vec<PathBuf>,
     },
-    /// Preview how the local configuration redacts a text for external backends (offline)
+    /// Preview how this machine's configuration redacts a text for external backends (offline)
     Redact {
         /// Text file; - reads standard input
         file: PathBuf,
@@ -494,7 +494,7 @@ pub(super) enum IdentityCommand {
 /// private keys.
 #[derive(Debug, Subcommand)]
 pub(super) enum KeystoreCommand {
-    /// Export a key to a passphrase-encrypted file; the node must be stopped
+    /// Export a signing key to a passphrase-encrypted file; the node must be stopped
     Export {
         /// Node id of the key [default: the active key]
         #[arg(value_parser = parse_node_id)]
@@ -506,7 +506,7 @@ pub(super) enum KeystoreCommand {
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
     },
-    /// Import an exported key without activating it; the node must be stopped
+    /// Import an exported signing key without activating it; the node must be stopped
     Import {
         /// Exported key file; - reads standard input
         file: PathBuf,
@@ -584,7 +584,7 @@ pub(super) enum FederationCommand {
     Proposal {
         /// Proposal id: prop_ followed by 64 hex digits
         id: String,
-        /// Verify the signatures, receipt and certificate locally; exit code 1 if one is invalid
+        /// Verify the signatures, gate receipt and commit certificate on this machine; exit code 1 if one is invalid
         #[arg(long)]
         verify: bool,
     },

@@ -71,7 +71,7 @@ pub(super) struct BackupArgs {
 /// Arguments of `bizra restore`.
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// Directory created by `bizra backup`; the data directory must not contain a store or keys yet
+    /// Directory created by `bizra backup`; the data directory must not contain a database or signing keys yet
     #[arg(required_unless_present = "accept")]
     from: Option<PathBuf>,
     /// File with the passphrase of the backup [default: node.passphrase_file, or prompt]

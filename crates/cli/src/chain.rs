@@ -31,7 +31,7 @@ pub(super) enum GenesisCommand {
     Found {
         /// Name of the federation
         name: String,
-        /// Number of founders that must sign; must be more than half [default: more than two thirds]
+        /// Number of founders that must sign the genesis document; must be more than half [default: more than two thirds]
         #[arg(long, value_name = "K")]
         threshold: Option<usize>,
         #[command(flatten)]

@@ -163,7 +163,7 @@ fn select_actors(plan: &ChaosPlan, leaves: &LeafActors) -> Result<Vec<String>, C
     Ok(actors)
 }
 
-/// Repeats one request until `cancel` is cancelled, recording latencies and failures.
+/// Repeats one API request during fault injection until `cancel` is cancelled, recording latencies and failures.
 async fn probe_endpoint(
     name: &'static str,
     path: &'static [&'static str],
@@ -219,7 +219,7 @@ async fn probe_streams(
     (probe, counts)
 }
 
-/// Streams an answer into `text`. Returns the final response, or the error code.
+/// Sends a test prompt and streams the answer into `text`. Returns the final response, or the error code.
 async fn stream_probe_answer(client: &NodeClient, text: &mut String) -> Result<Value, String> {
     let body =
         json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });

@@ -27,9 +27,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
 const CHAT_START_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum tokens in a chat answer, since a small model may repeat itself endlessly.
 const CHAT_TOKENS_MAX: u32 = 4096;
-/// Maximum size of a response body. A page of 1,000 envelope log entries takes a few megabytes.
+/// Maximum size of a response body, in bytes. A page of 1,000 envelope log entries takes a few megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// Maximum size of a server-sent event: an answer with its envelope, plus headroom.
+/// Maximum size of a server-sent event, in bytes: an answer with its envelope, plus headroom.
 const EVENT_BYTES_MAX: usize = 16 << 20;
 /// Idle timeout of an event stream. The node sends something at least every ten seconds.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -165,7 +165,7 @@ impl NodeClient {
     /// Sends a request and returns the response regardless of its status.
     ///
     /// # Errors
-    /// Fails if the node is unreachable, the body is not JSON, or the node requires a token and it is unusable.
+    /// Fails if the node is unreachable, the body is not JSON, or the node requires the API token and the token cannot be read.
     pub(crate) async fn send(
         &self,
         method: Method,

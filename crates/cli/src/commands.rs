@@ -24,7 +24,7 @@ use crate::{
     run as conversation, show, tlog, token, top,
 };
 
-/// Maximum size of an input file or standard input. The node itself accepts 1 MiB by default.
+/// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Runs the command and returns the exit code.
@@ -166,7 +166,7 @@ pub(super) struct CommandOutputStreams<'a> {
 }
 
 impl CommandOutputStreams<'_> {
-    /// Prints `answer` as JSON with `--json`, otherwise formatted by `show`. Returns exit code 0.
+    /// Prints the command result `answer` as JSON with `--json`, otherwise formatted by `show`. Returns exit code 0.
     pub(super) fn print(
         &mut self,
         answer: &Value,

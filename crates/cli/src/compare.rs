@@ -10,7 +10,7 @@ use crate::federation::peer_label;
 use crate::generate::GENERATE_TIMEOUT;
 use crate::show;
 
-/// Tokens per answer. Kept short because the same model eventually diverges on different hardware.
+/// Maximum tokens per compared answer. Small, because one model's outputs on different hardware eventually diverge.
 const ANSWER_TOKENS_MAX: usize = 16;
 
 const MISMATCH_MESSAGE: &str = "The answers differ: different model files or engines, a failure, or a dishonest peer. --json prints them with their \
@@ -27,7 +27,7 @@ const TOPICS: [&str; 8] = [
     "the moon",
 ];
 
-/// Runs `bizra compare`. Returns exit code 0 if every peer matches the majority on more than half of the prompts.
+/// Runs `bizra compare`. Returns exit code 0 if every peer gives the majority answer on more than half of the prompts.
 pub(super) async fn run_compare_command(
     model: &str,
     mut prompts: Vec<String>,

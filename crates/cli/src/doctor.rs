@@ -42,7 +42,7 @@ enum Severity {
     Ok,
     /// The node works, but not optimally.
     Warn,
-    /// A node could not start or serve.
+    /// The problem would keep a node from starting or serving requests.
     Fail,
 }
 
@@ -230,7 +230,7 @@ fn machine_json(machine: &MachineResources) -> Value {
     })
 }
 
-/// Returns the largest model size that this machine can run itself, as JSON.
+/// Returns, as JSON, the size of the largest model that this machine can run.
 fn largest_model_json(machine: &MachineResources) -> Value {
     let Some(LargestRunnableModel { weights, bound, tokens_per_second }) =
         largest_runnable_model(machine)

@@ -26,13 +26,14 @@ use crate::envelope::{CANNOT_CHECK, INVALID, VALID};
 use crate::replay::{describe_evidence, new_checker, resolve_model_arg_to_path};
 use crate::target::NodeConnectionOptions;
 
-/// Number of requests that are sent at once.
+/// Number of concurrent requests to the server under test.
 const PARALLEL: usize = 4;
 
-/// Share of refused answers that chance may explain: ten times the rate that an honest server must stay under.
+/// Maximum fraction of a server's answers that may fail the model check by chance: ten times the false positive rate
+/// allowed for an honest server.
 const REFUSED_SHARE_MAX: f64 = 0.05;
 
-/// Open-ended tasks, in which a model has many choices. `@` stands for one of [`SUBJECTS`].
+/// Templates of open-ended test prompts, which leave a model many plausible next tokens. `@` stands for one of [`SUBJECTS`].
 const TASKS: [&str; 4] = [
     "Write a story about @.",
     "Write an essay on @.",
@@ -59,7 +60,7 @@ pub(super) struct CheckEndpointArgs {
     /// Model that the server claims to run: a GGUF file, or the name of an installed model
     #[arg(long, value_name = "FILE|NAME")]
     model: PathBuf,
-    /// Name of that model at the server [default: its only model]
+    /// Name under which the server offers the model [default: its only model]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// API key of the server
@@ -71,12 +72,12 @@ pub(super) struct CheckEndpointArgs {
     /// Maximum tokens per answer
     #[arg(long, value_name = "COUNT", default_value_t = 200, value_parser = clap::value_parser!(u16).range(1..))]
     max_tokens: u16,
-    /// File with one prompt per line, which the server cannot have prepared for [default: built-in prompts]
+    /// File with one prompt per line, so that the server cannot know the prompts in advance [default: built-in prompts]
     #[arg(long, value_name = "FILE")]
     prompts: Option<PathBuf>,
 }
 
-/// Asks the server for answers, checks each against the model, and returns the exit code.
+/// Runs `bizra check-endpoint`: tests whether a server's answers come from the given model, and returns the exit code.
 ///
 /// llama.cpp is asked to sample with a seed. Other servers have other samplers, so they are asked for greedy decoding.
 ///
@@ -198,7 +199,8 @@ pub(super) async fn run(
     Ok(code)
 }
 
-/// Sums the evidence of the answers that could be checked, out of `requested`.
+/// Decides whether a server runs the claimed model, and returns the exit code and verdict text. `weighed` holds the
+/// evidence from each answer that could be checked, out of `requested` answers.
 fn exit_code_and_verdict_from_evidence(
     weighed: &[ModelCheckEvidence],
     requested: usize,

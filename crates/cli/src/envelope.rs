@@ -33,7 +33,7 @@ pub(crate) const VALID: u8 = 0;
 pub(crate) const INVALID: u8 = 1;
 /// Exit code: usage error, or the input could not be read.
 pub(crate) const UNREADABLE: u8 = 2;
-/// Exit code: the answer can be neither accepted nor refused. 3 means that no node is running.
+/// Exit code: the test of whether an answer came from its model was inconclusive. (Code 3 means that no node is running.)
 pub(crate) const CANNOT_CHECK: u8 = 4;
 
 /// Display order of the envelope's fields. The payload is printed last.
@@ -57,7 +57,7 @@ const DISPLAY_FIELDS: [&str; 12] = [
 pub(crate) struct EnvelopeVerifyOptions {
     /// Whether an envelope past its TTL is rejected.
     pub requires_fresh: bool,
-    /// Required signer.
+    /// Id of the node that must have signed the envelope; `None` accepts any signer.
     pub signer: Option<NodeId>,
     /// Inputs for verifying inclusion in a transparency log.
     pub log: InclusionProofInputs,
@@ -75,12 +75,12 @@ pub(super) fn parse_signer(text: &str) -> Result<NodeId, CliError> {
     })
 }
 
-/// Claim that an envelope is included in a node's transparency log.
+/// Proof and trusted keys for verifying that an envelope is included in a node's transparency log.
 #[derive(Debug, Default)]
 pub(crate) struct InclusionProofInputs {
-    /// Inclusion proof in the C2SP tlog-proof text format; `None` means the bundle's.
+    /// Inclusion proof in the C2SP tlog-proof text format; `None` uses the proof in the bundle being verified.
     proof: Option<String>,
-    /// Verifier key of the log; `None` means the envelope's signer.
+    /// Public key that verifies the transparency log's checkpoint; `None` uses the key of the envelope's signer.
     key: Option<LogVerifierKey>,
     /// Public keys of every validator set that the federation has had. If not empty, a quorum of one set must have
     /// cosigned the log checkpoint.
@@ -246,7 +246,7 @@ pub(crate) fn verify(
     Ok(if report.is_valid() { VALID } else { INVALID })
 }
 
-/// Options for verifying a saved file, which may be old and may hold a long question.
+/// Returns the options for verifying a saved envelope or bundle: no freshness check, and a size limit that fits a long prompt.
 pub(super) fn verify_options_for_saved_file() -> VerifyOptions {
     VerifyOptions { requires_fresh: false, bytes_max: BUNDLE_BYTES_MAX, ..VerifyOptions::default() }
 }
@@ -276,7 +276,7 @@ fn verify_envelope_or_bundle(
     (report, verified)
 }
 
-/// Writes the question and the answer of a verified bundle, and what the node says about them.
+/// Writes the question and the answer of a verified bundle, and the node's signed metadata about them.
 fn write_question_and_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
     // The bar keeps a text from imitating the lines of the report.
@@ -355,7 +355,7 @@ fn read_json_file(flag: &str, file: &Path) -> Result<Value, CliError> {
 }
 
 impl OriginalPromptArgs {
-    /// Returns the request body that the arguments stand for; null if there are none.
+    /// Returns the JSON request body read from `--request` or built from `--prompt`; null if neither was given.
     pub(super) fn into_request_body(self) -> Result<Value, CliError> {
         match (self.request, self.prompt) {
             (Some(file), _) => read_json_file("--request", &file),

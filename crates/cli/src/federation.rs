@@ -184,7 +184,7 @@ pub(super) async fn remove_member(
     output.print(&removed, |_| gone.clone())
 }
 
-/// Blocks or unblocks a member on this node.
+/// Adds a federation member to this node's blocklist, or removes it from that list.
 pub(super) async fn set_member_blocked(
     node: &str,
     is_blocked: bool,

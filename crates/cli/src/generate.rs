@@ -70,7 +70,7 @@ pub(super) struct GenerateArgs {
     /// Save the question, the answer and their proofs to this file (a bundle), which must not exist
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Leave the question out of the saved file
+    /// Leave the question (the prompt) out of the file saved with --out
     #[arg(long, requires = "out")]
     no_question: bool,
 }
@@ -162,7 +162,7 @@ pub(super) async fn run(
     Ok(0)
 }
 
-/// Prints the text as it streams in, and returns the final response.
+/// Prints a generated answer as it streams in, and returns the final response.
 async fn print_stream(
     client: &NodeClient,
     body: &Value,

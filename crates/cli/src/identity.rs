@@ -121,8 +121,8 @@ pub(super) async fn run_identity_command(
     }
 }
 
-/// Runs a keystore command on the data directory. The node does not offer these, so that the API token is not enough to
-/// extract private keys.
+/// Runs a keystore command on the data directory. The node's API does not offer keystore commands, so that the API token is
+/// not enough to extract private keys.
 fn run_keystore_command(
     command: KeystoreCommand,
     directory: &OfflineKeystore,
@@ -218,7 +218,7 @@ impl IdentityApiClient {
     }
 }
 
-/// Adds the lock error to `error` if the data directory is locked but no node is reachable.
+/// Adds `lock_error` to `error` if the data directory is locked but no node is reachable.
 fn with_data_dir_lock_error(error: CliError, lock_error: Option<LockError>) -> CliError {
     match (error, lock_error) {
         (CliError::Unreachable { url, .. }, Some(lock)) => {

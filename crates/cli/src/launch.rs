@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::commands::CommandOutputStreams;
 use crate::target::NodeConnectionOptions;
 
-/// Recommended minimum context window, in tokens. Below it, agents have little context left for the task.
+/// Recommended minimum context window, in tokens. Below it, coding agents have little context left for the task.
 const RECOMMENDED_CONTEXT_TOKENS: u64 = 64_000;
 
 /// Claude Code tools (for subagents, skills and schedules) that are disabled when the model's context window is small.
@@ -59,8 +59,8 @@ struct CodingAgentConnectionSettings<'a> {
 #[derive(Debug, PartialEq)]
 struct LaunchCommand {
     program: &'static str,
-    /// Environment variables for the node's address, credential and model. They override the user's, which are meant
-    /// for another provider.
+    /// Environment variables for the node's address, credential and model. They override the user's own values, which are
+    /// meant for another LLM provider.
     variables: Vec<(&'static str, String)>,
     /// Environment variables that are set only if the user has not set them.
     defaults: Vec<(&'static str, String)>,
@@ -107,7 +107,7 @@ pub(super) async fn run(
     Err(CliError::Output(command.exec()))
 }
 
-/// Returns the requested model, or by default the first one that is suitable for an agent.
+/// Returns the requested model, or by default the first one that is suitable for a coding agent.
 fn choose_model<'m>(
     models: &'m Value,
     requested_name: Option<&str>,
@@ -136,7 +136,7 @@ fn can_run_coding_agent(model: &Value) -> bool {
     model["calls_tools"] == true && model["available"] == true && has_room
 }
 
-/// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the agents' default of 32,000.
+/// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the coding agents' default of 32,000.
 fn reserved_output_tokens(context_tokens: u64) -> u64 {
     (context_tokens / 8).min(32_000)
 }

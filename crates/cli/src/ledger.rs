@@ -26,14 +26,14 @@ pub(super) enum KeysCommand {
         #[arg(long, value_name = "NODE")]
         member: Option<String>,
     },
-    /// List the keys with their limits and today's usage
+    /// List the API keys with their limits and today's usage
     List,
-    /// Print a key's limits and its usage over the last 30 days
+    /// Print an API key's limits and its usage over the last 30 days
     Show {
         /// Key name
         name: String,
     },
-    /// Change the given limits of a key; the value none removes a limit
+    /// Change the given limits of an API key; the value none removes a limit
     Change {
         /// Key name
         name: String,
@@ -313,7 +313,7 @@ fn format_usage_report(report: &Value) -> String {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PoolCommand {
-    /// Print the tokens that each member has served to and consumed from this node, as signed by both
+    /// Print the LLM tokens that each member has served to and consumed from this node, according to receipts signed by both
     Balance,
     /// Simulate one year of zakat (a wealth levy) and Harberger tax (a tax on self-assessed value) on the members'
     /// token balances; changes nothing

@@ -40,7 +40,7 @@ pub(super) enum PatternsCommand {
         /// Only patterns with this tag; repeatable
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
-        /// Only patterns from this source
+        /// Only patterns with this source (origin label)
         #[arg(long, value_name = "NAME")]
         source: Option<String>,
         /// Only patterns that the federation has approved by consensus (elevated)
@@ -70,7 +70,7 @@ pub(super) enum PatternsCommand {
         #[command(flatten)]
         verdict: FeedbackArgs,
     },
-    /// Sign feedback with the node's key, for submission to this or another node
+    /// Sign feedback on a pattern with the node's signing key, for submission to this or another node
     SignFeedback {
         /// Pattern id: pat_ followed by 32 hex digits
         id: String,

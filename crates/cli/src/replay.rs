@@ -40,21 +40,21 @@ use crate::envelope::{
 };
 use crate::target::NodeConnectionOptions;
 
-/// Way of testing an answer against its model.
+/// Method of testing whether a signed answer came from the model that it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnswerTestMethod {
-    /// Generate it again and compare the texts.
+    /// Generate the answer again and compare the two texts.
     Regenerate,
-    /// Let the model read it, and weigh the evidence.
+    /// Run the model over the answer's tokens, and apply a likelihood ratio test.
     Check,
 }
 
-/// Outcome other than success.
+/// Failed or inconclusive result of testing whether an answer came from the model that it names.
 #[derive(Debug)]
 enum AnswerTestFailure {
-    /// The named step speaks against the answer.
+    /// A step of the test found a mismatch; holds the step's name and the details.
     Refuted(&'static str, String),
-    /// Nothing can be said about the answer, for this reason.
+    /// The test is inconclusive; holds the reason.
     CannotCheck(String),
 }
 
@@ -62,16 +62,16 @@ fn inconclusive_failure(reason: impl ToString) -> AnswerTestFailure {
     AnswerTestFailure::CannotCheck(reason.to_string())
 }
 
-/// A test of one signed answer.
+/// State of a test of whether one signed answer came from the model that it names.
 struct AnswerTest {
     method: AnswerTestMethod,
     config: Config,
-    /// Steps passed so far, with their details.
+    /// Name and details of each verification step that the answer has passed so far.
     passed: Vec<(&'static str, String)>,
     evidence: Option<ModelCheckEvidence>,
 }
 
-/// Verifies the envelope in the given file, tests its answer against the model, and returns the exit code.
+/// Verifies the envelope in the given file, tests whether the named model generated its answer, and returns the exit code.
 ///
 /// # Errors
 /// Fails if a file cannot be read, the question is missing, or the report cannot be written.
@@ -112,7 +112,7 @@ pub(super) async fn run(
                 (Some(question), Value::Null) => vec![question.clone()],
                 (None, Value::Null) => {
                     return Err(CliError::Usage(
-                        "the file does not have the question; pass --prompt or --request"
+                        "the answer file does not contain the prompt; pass --prompt or --request"
                             .to_owned(),
                     ));
                 }
@@ -156,10 +156,11 @@ pub(super) async fn run(
     Ok(code)
 }
 
-/// Returns the questions that the node's own parsers make of a request `body`. `response` is the file with the answer.
+/// Runs `bizra-api` to parse an API request `body` into the possible model inputs (questions). `response` is the JSON of
+/// the file that contains the answer.
 fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, CliError> {
     let usage = |reason: &dyn std::fmt::Display| {
-        CliError::Usage(format!("cannot read the question: {reason}"))
+        CliError::Usage(format!("cannot parse the original request: {reason}"))
     };
     let program = find_sibling_binary("bizra-api")
         .ok_or_else(|| usage(&"bizra-api is neither next to bizra nor in PATH"))?;
@@ -253,8 +254,8 @@ impl AnswerTest {
         })
     }
 
-    /// Returns the model `given` by the user, else the installed one that the payload names, else the demo, if it has the
-    /// signed digest.
+    /// Selects the model `given` by the user, else the installed one that `payload` names, else the built-in demo model.
+    /// Fails unless the selected model's digest matches the one in `payload`.
     fn find_model(
         &mut self,
         payload: &AnswerPayload,
@@ -363,7 +364,7 @@ impl AnswerTest {
     }
 }
 
-/// Describes the evidence on an answer in one line.
+/// Summarizes in one line the statistical evidence on whether a model generated an answer.
 pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
     let ModelCheckEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
         *evidence;
@@ -393,7 +394,7 @@ pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
     }
 }
 
-/// Creates a checker for the model at `source`, and returns it with the model's header.
+/// Creates a checker that tests whether answers came from the model at `source`, and returns it with the model's header.
 ///
 /// # Errors
 /// The reason why no engine can run the model.
@@ -451,7 +452,7 @@ pub(super) fn resolve_model_arg_to_path(config: &Config, model: &Path) -> PathBu
         .unwrap_or_else(|| model.to_owned())
 }
 
-/// Starts the kind of engine that has the `recorded` id, since engines differ numerically.
+/// Starts the inference engine (built-in or llama.cpp) that an envelope names in `recorded`, since engines differ numerically.
 async fn start_recorded_engine(
     recorded: Option<&str>,
     source: &ModelSource,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::show::format_table;
 
-/// Latencies and failures of one endpoint that was probed throughout the run.
+/// Latencies and failures of one endpoint that was probed throughout a fault injection run.
 #[derive(Clone, Debug)]
 pub(crate) struct EndpointProbeStats {
     /// Endpoint name.

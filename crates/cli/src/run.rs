@@ -42,7 +42,7 @@ pub(super) struct RunArgs {
     yes: bool,
 }
 
-/// Runs the chat until the input ends, and returns the exit code.
+/// Runs the interactive chat of `bizra run` until standard input ends, and returns the exit code.
 ///
 /// # Errors
 /// Fails if no node can be found or started, or on a terminal I/O error.
@@ -139,7 +139,7 @@ pub(super) async fn run(
     Ok(0)
 }
 
-/// Whether the built-in demo is the node's only model.
+/// Whether the built-in demo model is the node's only model.
 async fn has_only_demo_model(client: &NodeClient) -> bool {
     let models = client.get(&["inference", "models"]).await.unwrap_or_default();
     let mut models = models["models"].as_array().into_iter().flatten().peekable();

@@ -98,7 +98,7 @@ impl NodeConnectionOptions {
 /// Returns the address published by the node that is running on `data_dir`, if any.
 ///
 /// # Errors
-/// Fails if the lock cannot be inspected, or other users could have written the address file.
+/// Fails if the data directory's lock cannot be inspected, or other users could have written the address file.
 pub(super) fn running_node_address(
     data_dir: &Path,
 ) -> Result<Option<RunningNodeAddress>, CliError> {

@@ -15,7 +15,7 @@ use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
 use crate::show;
 
-/// Checks that the node's log is consistent with the checkpoint in `file`, then saves the new checkpoint there.
+/// Checks that the node's transparency log is consistent with the checkpoint in `file`, then saves the new checkpoint there.
 ///
 /// If `file` does not exist, the node is trusted on first use. `new_key` replaces the saved verifier key. Returns exit
 /// code 1, leaving `file` unchanged, if the log was rewritten.
@@ -99,7 +99,7 @@ async fn get_text(client: &NodeClient, path: &str) -> Result<String, CliError> {
     String::from_utf8(bytes).map_err(|error| client.protocol_error(error.to_string()))
 }
 
-/// Whether the log at checkpoint `newer` extends the log at `older`, by a Merkle consistency proof.
+/// Whether the transparency log at checkpoint `newer` extends the log at `older`, by a Merkle consistency proof.
 async fn verify_consistency(
     client: &NodeClient,
     older: &SignedCheckpoint,

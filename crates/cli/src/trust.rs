@@ -18,7 +18,7 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
 };
 
-/// Maximum size of a PEM file. A few CAs take tens of kilobytes, a full system bundle a few hundred.
+/// Maximum size of a PEM file, in bytes. A few CAs take tens of kilobytes, a full system bundle a few hundred.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Trust policy for the node's certificate.
@@ -28,7 +28,7 @@ pub(super) enum TlsTrustPolicy {
     Pinned(String),
     /// Trusts the certificates in this PEM file, and any certificate that chains to one of them.
     File(PathBuf),
-    /// A certificate that chains to the system trust store.
+    /// Trusts any certificate that chains to the system trust store.
     System,
 }
 

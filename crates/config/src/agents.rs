@@ -52,8 +52,8 @@ pub enum McpServerConfig {
 }
 
 impl Default for AgentsConfig {
-    /// Returns the defaults, which admit no agents of other members: joining a federation must not let others run code
-    /// here.
+    /// Returns the defaults, which accept no WebAssembly agents from other members: joining a federation must not let
+    /// others run code here.
     fn default() -> Self {
         Self {
             sandbox: None,

@@ -107,13 +107,13 @@ pub struct RateLimitConfig {
     pub read_per_second: u32,
     /// Requests per second to endpoints that do work, such as text generation.
     pub act_per_second: u32,
-    /// Requests per second to endpoints that use the node's keys.
+    /// Requests per second to endpoints that use the node's signing keys.
     pub privileged_per_second: u32,
     /// Burst size, in seconds' worth of each rate.
     pub burst_seconds: u32,
     /// Requests with an invalid API token allowed per client and minute; further ones get HTTP 429.
     pub bad_tokens_per_minute: u32,
-    /// Whether the limits also apply to clients on this machine.
+    /// Whether the rate limits also apply to clients on this machine.
     pub loopback: bool,
 }
 

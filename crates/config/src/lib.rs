@@ -107,7 +107,7 @@ pub struct Config {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeConfig {
-    /// Directory for keys, the API token and the stores; default `~/.bizra`. Loading expands `~`.
+    /// Directory for signing keys, the API token and stored data; default `~/.bizra`. A leading `~` is expanded on load.
     pub data_dir: PathBuf,
     /// File with the passphrase of an encrypted keystore; `None` (an empty string) if there is none.
     #[serde(with = "empty_is_none")]
@@ -294,7 +294,7 @@ pub struct GatesConfig {
 pub struct StoreConfig {
     /// Minimum free disk space, in bytes. Below it, the node stops signing and storing envelopes.
     pub free_bytes_min: u64,
-    /// Retention of envelopes in the log, in days; 0 means forever.
+    /// Time for which signed envelopes are kept in the envelope log, in days; 0 means forever.
     pub log_days_max: u32,
     /// Maximum size of the envelope log, in bytes; 0 means unlimited.
     pub log_bytes_max: u64,
@@ -335,7 +335,7 @@ pub struct InferenceConfig {
     pub prompt_chars_max: usize,
     /// Output token limit for requests that do not set one.
     pub max_tokens_default: usize,
-    /// Maximum output tokens. Larger requests are clamped to it.
+    /// Maximum output tokens per request. A request's higher limit is clamped to this value.
     pub max_tokens_max: usize,
     /// Model aliases, from alias to model name. An alias that ends in `*` matches a prefix.
     pub aliases: BTreeMap<String, String>,
@@ -410,7 +410,7 @@ pub struct EdgeConfig {
     /// Path of llama.cpp's server. `None` (an empty string) selects the installed one, or `llama-server` in the `PATH`.
     #[serde(with = "empty_is_none")]
     pub llama_server: Option<PathBuf>,
-    /// Memory budget for loaded models and their contexts, in bytes; 0 means most of the free memory.
+    /// Memory budget for loaded models and their contexts, in bytes; 0 means most of the available RAM.
     pub memory_bytes: u64,
     /// Maximum concurrent requests; further ones are queued. 0 means 4 with llama.cpp's server, and 1 with the built-in
     /// engine, which uses all cores for each request.
@@ -541,7 +541,7 @@ pub struct GossipConfig {
     /// Address to listen on for peers.
     #[serde(deserialize_with = "deserialize_host")]
     pub host: IpAddr,
-    /// Port for peers; 0 picks a free one. Open only while the node is in a federation or has issued an invitation.
+    /// Peer-to-peer listen port; 0 picks an unused one. Open only while the node is in a federation or has issued an invitation.
     pub port: u16,
     /// External addresses that the node cannot discover itself, such as that of a port-forwarding router.
     pub advertise: Vec<std::net::SocketAddr>,
@@ -553,8 +553,8 @@ pub struct GossipConfig {
     pub member_requests_per_minute: u32,
     /// Whether the node announces itself by mDNS, so that members on the local network find it at a new address.
     pub mdns: bool,
-    /// Maximum share of time spent verifying other members' answers with a local model, in percent; 0 disables
-    /// verification.
+    /// Maximum share of time spent verifying other members' answers with this node's copy of the model, in percent; 0
+    /// disables verification.
     pub check_percent: u32,
     /// Minimum interval, in seconds, between submissions of this node's transparency log checkpoint to the federation's
     /// validators for cosigning.

@@ -45,7 +45,7 @@ pub enum ValueSource {
     Variable(String),
     /// A command line flag.
     Flag(&'static str),
-    /// Values passed by the program that embeds the node.
+    /// Values passed by a program that runs the node as a library.
     Program,
     /// The built-in default.
     Default,
@@ -189,7 +189,7 @@ pub(super) struct ConfigOverride {
 #[derive(Debug, Default)]
 struct ConfigLayers {
     table: Table,
-    /// Source of the values that overrides are applied to: the file or the embedding program.
+    /// Source of the values that overrides are applied to: the configuration file, or a program that runs the node as a library.
     base: Option<ValueSource>,
     overlays: Vec<(String, ValueSource)>,
 }

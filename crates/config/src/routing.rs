@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolConfig {
-    /// Whether a prompt may be sent to other machines (the pool tier) without asking for that, when it is complex or
-    /// when local backends are full or down.
+    /// Whether a request that does not ask for the pool tier (other machines) may still be sent there, when its prompt is
+    /// complex or when this node's own backends are at capacity or down.
     pub overflow: bool,
     /// Peer ids or node ids of the members that may answer prompts; `*` is every member.
     pub members: Vec<String>,
@@ -86,7 +86,7 @@ pub struct RetryConfig {
     pub pause_ms_max: u64,
     /// Retry budget: retries allowed per 100 requests.
     pub budget_percent: u32,
-    /// Maximum unused retries that accumulate in the budget.
+    /// Maximum unused retries that accumulate in the retry budget.
     pub budget_reserve: u32,
     /// Seconds for which an interrupted stream waits for a backend that can continue it; 0 disables continuation.
     pub continue_seconds: u64,

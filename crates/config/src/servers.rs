@@ -93,7 +93,7 @@ impl Default for ModelServerConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerTier {
-    /// On this machine or site.
+    /// The server is on this machine or at the same site.
     #[default]
     Local,
     /// The server is remote, outside this site.
@@ -112,7 +112,7 @@ impl ModelServerApiKey {
         (is_plain && fits).then(|| Self(Zeroizing::new(text.to_owned())))
     }
 
-    /// Returns the key. Use it only for request headers.
+    /// Returns the API key in plain text. Use it only for request headers.
     pub fn reveal(&self) -> &str {
         &self.0
     }

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct WsConfig {
-    /// Maximum open sockets. Each also counts toward `http.connections_max`.
+    /// Maximum open WebSocket connections. Each also counts toward `http.connections_max`.
     pub sockets_max: usize,
-    /// Maximum open sockets per client address.
+    /// Maximum open WebSocket connections per client address.
     pub sockets_per_client_max: usize,
     /// Maximum size of a client message, in bytes, across all its frames.
     pub message_bytes_max: usize,

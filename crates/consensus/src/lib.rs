@@ -61,7 +61,7 @@ pub enum ReplicaMessage {
         /// Latest vote or proposal that the sender has seen from the receiver, in case the receiver has lost it.
         yours: Option<SignedBallot>,
     },
-    /// Request for the blocks from this height on.
+    /// Request for the committed blocks from this height on.
     Fetch(u64),
     /// Requested blocks, in height order.
     Blocks(Vec<CommittedBlock>),

@@ -18,8 +18,8 @@ use crate::{ClockReading, ReplicaEffects, ReplicaMessage};
 const REBROADCAST_INTERVAL_MS: u64 = 500;
 /// Maximum buffered messages per validator. A replica that is further behind fetches blocks instead.
 const BUFFERED_MAX: usize = 16;
-/// Milliseconds of a validator's quota that one byte of block space costs. Blocks are kept forever, so each validator
-/// is limited to 21 MB a day, with a burst of 8 MiB.
+/// Time, in milliseconds, in which a validator's block space quota refills by one byte. Blocks are kept forever, so each
+/// validator is limited to 21 MB a day, with a burst of 8 MiB.
 const QUOTA_MS_PER_BYTE: i64 = 4;
 const QUOTA_BURST_MS: i64 = (8 << 20) * QUOTA_MS_PER_BYTE;
 
@@ -35,7 +35,7 @@ pub struct Replica {
     now: ClockReading,
     /// Voting rounds for the next block; `None` while there is nothing to decide or the replica must not vote.
     rounds: Option<VotingRounds>,
-    /// Write-ahead log recovered after a restart, held until the height resumes.
+    /// Write-ahead log recovered after a restart, held until voting on the next block resumes.
     wal: Vec<WalEntry>,
     /// Double-sign guard: the latest vote or proposal known to be signed with this replica's key.
     guard: Option<Ballot>,
@@ -244,8 +244,9 @@ impl Replica {
         self.guard.is_none_or(|last| last.height_round_step() < ballot.height_round_step())
     }
 
-    /// Records a vote or proposal signed with this replica's key, and abstains at its height if it is missing from the
-    /// write-ahead log: the replica has then lost its Tendermint lock, so any new vote could conflict with it.
+    /// Records a ballot (vote or proposal) signed with this replica's key. If the ballot is missing from the write-ahead
+    /// log, the replica has lost its Tendermint lock and could cast a conflicting vote, so it abstains at the ballot's
+    /// height.
     fn record_own_ballot(&mut self, ballot: Ballot) {
         if self.is_newer_than_last_signed(&ballot) {
             (self.guard, self.effects.guard) = (Some(ballot), Some(ballot));
@@ -357,7 +358,7 @@ impl Replica {
         }
     }
 
-    /// Builds a block if this validator is the proposer. An empty block ends a height with no acceptable transaction.
+    /// Builds a block if this validator is the proposer. The block is empty if no transaction is acceptable.
     fn build_block_if_proposer(&self) -> Option<WalEntry> {
         let round = self.rounds.as_ref()?.host.round_to_propose?;
         if round == 0 && self.mempool.is_empty() {

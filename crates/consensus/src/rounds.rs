@@ -71,7 +71,7 @@ pub(crate) struct ConsensusEffectHandler {
     seen: BTreeMap<(PublicKey, u32, BallotStep), SignedBallot>,
     /// Votes and proposals with a verified signature that the replica has not collected yet.
     pub(crate) verified: Vec<SignedBallot>,
-    /// Accepted blocks by id.
+    /// Proposed blocks that this validator judged valid, by block id.
     pub(crate) blocks: BTreeMap<Digest, Block>,
     /// Block proposals already passed to the consensus library: round, block id and validity.
     proposals: BTreeSet<(u32, Digest, bool)>,
@@ -131,7 +131,8 @@ impl VotingRounds {
         Ok(rounds)
     }
 
-    /// Whether a proposal is signed by the round's proposer and is within Malachite's limits.
+    /// Whether a proposal of block `id` is signed by the round's proposer, is not too many rounds ahead, and is within the
+    /// consensus library's cap on proposals per round.
     pub(crate) fn is_admissible_proposal(&mut self, signed: &SignedBallot, id: Digest) -> bool {
         let Ballot { height, round, step, block, validator, .. } = signed.ballot;
         (step, block) == (BallotStep::Propose, Some(id))

@@ -120,7 +120,7 @@ pub struct PendingGovernanceMotion {
 /// The latest committed checkpoint of a transparency log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedCheckpoint {
-    /// The validator that owns the log.
+    /// Public key of the validator that owns the transparency log.
     pub author: PublicKey,
     /// The checkpoint in the signed-note text format, signed by the log's node.
     pub note: String,

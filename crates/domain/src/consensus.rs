@@ -27,13 +27,13 @@ use serde_json::{Value, json};
 
 use crate::federation::ProposalId;
 
-/// Value of a certificate's `type` member.
+/// Value of the `type` field in the JSON of a signed decision (certificate).
 pub const TYPE: &str = "bizra-decision-v1";
 
 /// Counters of the consensus decisions that a standalone node has stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConsensusDecisionCounts {
-    /// Height of the last decision; 0 before the first.
+    /// Sequence number of the last decision; 0 before the first.
     pub height: u64,
     /// Number of accepted patterns whose consensus decision is still in the store.
     pub patterns: u64,
@@ -60,17 +60,17 @@ pub struct SignedProposalDecision {
 /// Parse or verification error of a signed consensus decision (a certificate).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SignedDecisionError {
-    /// A JSON member is missing or invalid.
+    /// The named field of the certificate's JSON is missing or invalid.
     #[error("decision certificate field {0} is missing or invalid")]
     Member(&'static str),
-    /// The certificate's JSON has unexpected members or values.
-    #[error("the decision certificate has unexpected JSON members or values")]
+    /// The certificate's JSON has unexpected fields or values.
+    #[error("the decision certificate has unexpected JSON fields or values")]
     Malformed,
     /// The validator's signature is invalid.
-    #[error("invalid signature on the vote of {0}")]
+    #[error("the decision certificate has an invalid signature from validator {0}")]
     Signature(NodeId),
     /// The certificate cannot be serialized as canonical JSON (RFC 8785).
-    #[error("the certificate is not valid canonical JSON: {0}")]
+    #[error("the decision certificate cannot be serialized as canonical JSON: {0}")]
     Json(#[from] JsonError),
 }
 

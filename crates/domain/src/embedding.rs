@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 pub mod ngram;
 
-/// Maximum input size, in bytes of UTF-8.
+/// Maximum size of a text to embed, in bytes of UTF-8.
 ///
 /// This is the size limit of a pattern, and about the input limit of hosted embedding models (8192 tokens).
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
@@ -34,7 +34,7 @@ impl Display for EmbedderId {
 /// Error from embedding a text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EmbedError {
-    /// The text is blank, or its features cancel out to the zero vector, which natural text does not do.
+    /// The text is blank, or its hashed n-grams cancel out to the zero vector, which natural text does not do.
     #[error("cannot embed the text: it is blank or yields a zero vector")]
     Empty,
     /// The text exceeds [`TEXT_BYTES_MAX`].

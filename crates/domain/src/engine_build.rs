@@ -24,7 +24,7 @@ impl LlamaCppBuild {
     pub const ALL: [Self; 6] =
         [Self::Metal, Self::Cuda, Self::Rocm, Self::Vulkan, Self::Cpu, Self::CondaForge];
 
-    /// Name on the command line.
+    /// Returns the name of this llama.cpp build on the command line.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Metal => "metal",
@@ -41,7 +41,7 @@ impl LlamaCppBuild {
         matches!(self, Self::Cuda | Self::Rocm | Self::Vulkan)
     }
 
-    /// The builds to try, best first. `os` and `arch` are as in [`std::env::consts`].
+    /// Returns the llama.cpp builds to try on a platform, best first. `os` and `arch` are as in [`std::env::consts`].
     pub fn candidates_for_platform(
         os: &str,
         arch: &str,

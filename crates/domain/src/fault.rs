@@ -3,9 +3,9 @@
 /// A failure that can be injected into an actor to test its supervision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectableFault {
-    /// The handler panics.
+    /// The actor's message handler panics.
     Panic,
-    /// The handler returns an error.
+    /// The actor's message handler returns an error.
     Error,
     /// The actor stops by itself.
     Stop,
@@ -19,7 +19,7 @@ impl InjectableFault {
     /// Every fault, in the order of the documentation.
     pub const ALL: [Self; 5] = [Self::Panic, Self::Error, Self::Stop, Self::Kill, Self::Freeze];
 
-    /// Name on the wire and on the command line.
+    /// Returns the fault's name in the API and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Panic => "panic",

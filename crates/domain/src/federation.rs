@@ -35,7 +35,7 @@ pub const DIMENSIONS_MAX: usize = 4096;
 /// `f64` overflow.
 pub const VALUE_MAX: f64 = 1e6;
 
-/// Maximum content size, in bytes; a pattern is a few sentences.
+/// Maximum size of a proposed pattern's text, in bytes; a pattern is a few sentences.
 pub const CONTENT_BYTES_MAX: usize = 16 << 10;
 
 /// Maximum size of a proposal (canonical form plus content), in bytes; fits one gossip message.
@@ -120,7 +120,7 @@ pub enum ProposalError {
         /// Index of the invalid embedding component.
         at: usize,
     },
-    /// The source is not a valid node id.
+    /// The proposal's `source_node` is not a valid node id.
     #[error("source_node is not a node id: {0}")]
     Source(HexError),
     /// The confidence is not a valid score.
@@ -130,7 +130,7 @@ pub enum ProposalError {
     #[error("confidence {found} is below the minimum of {least} for a proposal",
         found = .0.value(), least = proposal_confidence_min().value())]
     LowConfidence(Score),
-    /// The content is too long.
+    /// The proposed pattern's text is too long.
     #[error("the proposal's content has {found} bytes; the limit is {CONTENT_BYTES_MAX}")]
     Content {
         /// Size of the proposal's content, in bytes.
@@ -143,7 +143,7 @@ pub enum ProposalError {
         found: usize,
     },
     /// The proposal cannot be serialized as canonical JSON (RFC 8785).
-    #[error("the proposal is not valid canonical JSON: {0}")]
+    #[error("the proposal cannot be serialized as canonical JSON: {0}")]
     Json(#[from] JsonError),
 }
 
@@ -242,7 +242,7 @@ impl PatternProposal {
         &self.statement
     }
 
-    /// JSON that the gates check: pattern id and content. The embedding is left out, as it means nothing to them and
+    /// JSON that the gates check: pattern id and content. The embedding is left out, as the gates cannot interpret it and
     /// some components would look like credit card numbers.
     pub fn gate_input(&self) -> Result<Vec<u8>, JsonError> {
         json::to_canonical_bytes(&json!({ "pattern_id": self.pattern_id, "content": self.content }))
@@ -253,7 +253,7 @@ impl PatternProposal {
         harm::scan_for_harm(&self.pattern_id).overall_score() > Score::ZERO
     }
 
-    /// Redacts the content, keeping only its hash.
+    /// Removes the pattern's text from the proposal, keeping only its hash.
     #[must_use]
     pub fn without_content(self) -> Self {
         Self { content: None, ..self }
@@ -307,7 +307,7 @@ impl PatternProposal {
     }
 }
 
-/// Reads a string member that may be absent or null.
+/// Reads a JSON string field that may be absent or null.
 fn optional_string_field(
     members: &Map<String, Value>,
     name: &str,

@@ -50,7 +50,7 @@ pub enum PeerUnavailableReason {
     Refuses,
     /// The peer's reputation is too low.
     Distrusted,
-    /// Another cause, or no response yet.
+    /// The peer is unavailable for another reason, or has not responded yet.
     Other,
 }
 
@@ -144,7 +144,7 @@ pub enum FederationError {
         "{0} is a validator; to remove it, more than half of the validators must first run: bizra vote expel {0}. To block it on this node only: bizra peers block {0}"
     )]
     Validator(String),
-    /// The change needs an admin.
+    /// Only a federation admin may make this membership change.
     #[error(
         "only an admin can invite and remove members, and this node is an ordinary member; bizra peers lists the admins, and bizra peers block blocks a member on this node only"
     )]
@@ -155,8 +155,8 @@ pub enum FederationError {
     /// There is no such member.
     #[error("member not found: {0}; list members with bizra peers")]
     Unknown(String),
-    /// The other node refuses to admit this one.
-    #[error("the other node refused: {0}")]
+    /// A request to join the federation was refused, for the given reason.
+    #[error("the request to join the federation was refused: {0}")]
     Refused(String),
     /// The network or another dependency is temporarily unavailable.
     #[error("{0}")]
@@ -185,7 +185,7 @@ pub struct P2pNetworkSnapshot {
     pub port: u16,
     /// Peer id of this node, once it has one.
     pub peer_id: Option<String>,
-    /// Role in the federation; `None` in solo mode.
+    /// This node's role in the federation; `None` for a standalone node.
     pub role: Option<MemberRole>,
     /// Peer-to-peer listen addresses.
     pub listen_addrs: Vec<String>,

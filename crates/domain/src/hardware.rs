@@ -66,7 +66,7 @@ pub const MODEL_SIZES: [u64; 7] = [
 const WEIGHT_PERCENT: u64 = 62;
 /// Bytes of KV cache per 100 parameters at full context: 2 GiB for 7 billion.
 const CACHE_PERCENT: u64 = 31;
-/// Memory that the node needs besides the model.
+/// Memory that the node needs besides the model, in bytes.
 const NODE_BYTES: u64 = 256 << 20;
 /// Percentage of available memory that a model may use; the rest is left for the system.
 const SHARE_PERCENT: u64 = 90;
@@ -74,9 +74,9 @@ const SHARE_PERCENT: u64 = 90;
 /// Throughput of one CPU in weights per second. Measured on the in-process engine with 4-bit weights and two CPUs, and
 /// rounded down.
 const WEIGHTS_PER_SECOND: f64 = 6e9;
-/// CPU count above which memory bandwidth is the bottleneck.
+/// CPU count above which more CPUs do not speed up token generation, because memory bandwidth is the bottleneck.
 const PROCESSORS_MAX: f64 = 8.0;
-/// Minimum generation speed for interactive use.
+/// Minimum generation speed for interactive use, in tokens per second.
 const TOKENS_PER_SECOND_MIN: f64 = 5.0;
 
 /// Estimated file size, in bytes, of a 4-bit model with `parameter_count` parameters.
@@ -107,7 +107,7 @@ pub fn fits_in_memory(available_bytes: u64, needed_bytes: u64) -> bool {
 pub enum LimitingResource {
     /// Not enough memory.
     Memory,
-    /// Generation would be too slow.
+    /// Too few CPUs: a larger model would generate tokens too slowly.
     Processors,
     /// Neither memory nor CPU is a limit: the largest of [`MODEL_SIZES`] fits.
     None,
@@ -116,7 +116,7 @@ pub enum LimitingResource {
 /// Estimate of the largest model that this machine can run at an interactive speed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LargestRunnableModel {
-    /// Parameter count; `None` if not even the smallest size fits.
+    /// Parameter count of the largest runnable model; `None` if this machine cannot run even the smallest common model size.
     pub weights: Option<u64>,
     /// The resource that prevents the machine from running a larger model.
     pub bound: LimitingResource,
@@ -216,7 +216,8 @@ pub fn parse_memory_stat(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.trim().parse().ok())
 }
 
-/// Memory left under a limit. `reclaimable_bytes` is the reclaimable page cache, which does not count as used.
+/// Computes total and available memory under a cgroup memory limit. `reclaimable_bytes` is the reclaimable page cache,
+/// which does not count as used.
 pub fn memory_stats_for_cgroup_limit(
     limit_bytes: u64,
     used_bytes: u64,

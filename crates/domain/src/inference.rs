@@ -127,7 +127,8 @@ pub const TOP_P_DEFAULT: f64 = 0.95;
 /// Default `min_p` for models that the node runs itself; see [`TOP_K_DEFAULT`].
 pub const MIN_P_DEFAULT: f64 = 0.05;
 
-/// Sampling parameters. For `None`, the edge engine uses its defaults and a model server its own configuration.
+/// Sampling parameters. For a field that is `None`, the node's own engines use their default, and a separate model server
+/// uses its own configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
     /// Temperature, 0 (greedy) to 2. The edge engine defaults to [`TEMPERATURE_DEFAULT`].
@@ -150,13 +151,13 @@ pub struct SamplingParams {
     pub logit_bias: BTreeMap<u32, f64>,
 }
 
-/// Reduces a seed to llama.cpp's 32 bits, of which the maximum means random.
+/// Reduces a sampling seed to 32 bits for llama.cpp. Never returns `u32::MAX`, which llama.cpp reads as "pick a random seed".
 pub fn seed_as_u32(seed: u64) -> u32 {
     (seed % u64::from(u32::MAX)) as u32
 }
 
 impl SamplingParams {
-    /// Fills in the defaults of a node's own engines, so that the result determines every sampler.
+    /// Fills in unset sampling parameters with the defaults of the node's own engines, so that any engine samples the same way.
     #[must_use]
     pub fn with_engine_defaults(self) -> Self {
         let temperature = Some(self.temperature.unwrap_or(TEMPERATURE_DEFAULT));
@@ -216,7 +217,7 @@ impl KeepAlive {
     }
 }
 
-/// Client options for loading a model. They do not change the answer, and are not sent to members.
+/// Client options for loading a model. They do not change the answer, and are not sent to other federation members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ModelLoadOptions {
     /// Time for which the model stays loaded after the request (Ollama's `keep_alive`).
@@ -236,7 +237,7 @@ pub struct InferenceRequest {
     /// Text that follows the part to generate, in a fill-in-the-middle request ([`InferenceRequestKind::Infill`]).
     #[serde(default)]
     pub suffix: Option<String>,
-    /// Already generated start of an interrupted answer. Set by the router, or by a member that requests the rest.
+    /// Already generated start of an interrupted answer. Set by the router, or by a federation member that requests the rest.
     #[serde(default)]
     pub prefix: Option<Box<AnswerPrefix>>,
     /// Options for loading the model.
@@ -254,8 +255,8 @@ pub struct InferenceRequest {
     /// Whether the request must not be sent to an external backend.
     #[serde(default)]
     pub never_external: bool,
-    /// Whether the request goes to a backend outside the owner's network, which then reports the hash of the body that
-    /// it sent. Set by the router.
+    /// Whether the request goes to a backend outside the owner's network. If so, the result includes the hash of the
+    /// request body that was sent. Set by the router.
     #[serde(skip)]
     pub is_outbound: bool,
     /// Options for a backend with Anthropic's API.
@@ -289,13 +290,14 @@ pub struct InferenceRequest {
     pub model: Option<String>,
     /// Whether the request comes from a peer. Such requests are not forwarded, which prevents routing loops.
     pub is_from_peer: bool,
-    /// Prompt caches are shared only between requests with the same salt. Set by the router; `None` for the owner.
+    /// Salt that isolates prompt caches: only requests with the same salt share one. Set by the router; `None` for
+    /// requests of the node's owner.
     pub cache_salt: Option<String>,
-    /// Salt of the envelope's `prompt_hash`. Set by the router, or by the member that asks; `None` if that member runs
-    /// an earlier version, which expects unsalted hashes.
+    /// Salt of the envelope's `prompt_hash`. Set by the router, or by the federation member that sent the request; `None`
+    /// if that member runs an earlier bizra version, which expects unsalted hashes.
     #[serde(skip)]
     pub salt: Option<Salt>,
-    /// Id by which the client names its conversation, whose envelopes are then linked.
+    /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.
     #[serde(skip)]
     pub session_id: Option<String>,
     /// Whether text is streamed to the caller, and so cannot be retracted. Set by the router.
@@ -360,13 +362,14 @@ pub struct GenerationResult {
     pub logprobs: Vec<TokenLogprobs>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
-    /// Text of each generated token, if a node's own engine followed a schema; see [`check::ClaimedAnswer`].
+    /// Text of each generated token, if one of the node's own engines generated output constrained by a JSON schema; see
+    /// [`check::ClaimedAnswer`].
     pub token_texts: Vec<String>,
     /// Sampling parameters that were used, if the backend or the router added to those of the request.
     pub sampling: Option<Box<SamplingParams>>,
     /// Model name.
     pub model: String,
-    /// Name with which a model server replied, if it is not `model`.
+    /// Model name in the model server's response, if it differs from `model`.
     pub served_model: Option<String>,
     /// Digest of the model's files, as the backend reports it (`sha256:` and hex for edge).
     pub model_digest: Option<String>,
@@ -421,7 +424,7 @@ impl GenerationResult {
         }
         let is_cut = !request.stop.is_empty();
         if request.tools.as_ref().is_some_and(|tools| tools.must_call) && !is_cut {
-            return Err("a tool call is required, but none was made".to_owned());
+            return Err("a tool call is required, but the model made none".to_owned());
         }
         match &request.format {
             Some(_) if is_cut && serde_json::from_str::<IgnoredAny>(&self.text).is_err() => Ok(()),
@@ -439,7 +442,7 @@ impl GenerationResult {
     }
 }
 
-/// Minimum interval between progress signals for tokens that are not streamed.
+/// Minimum interval between signals that generation is still progressing, for tokens that are not streamed to the caller.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event in the stream of an answer, from a backend to the caller.
@@ -452,7 +455,7 @@ pub enum AnswerChunk {
         /// Number of prompt tokens: the backend's count, otherwise an estimate.
         prompt_tokens: usize,
     },
-    /// The model that produces the following chunks. Repeated whenever the answer is continued.
+    /// The model and engine that produce the following chunks. Sent again whenever an interrupted answer is resumed.
     Producer(ModelAndEngineId),
     /// The next chunk of reasoning; never empty.
     Reasoning(String),
@@ -479,7 +482,7 @@ pub struct ModelInfo {
     pub quantization: Option<String>,
     /// Context length in tokens, if reported.
     pub context_length: Option<usize>,
-    /// Whether a request would be served now.
+    /// Whether the backend can currently serve requests for this model.
     pub is_available: bool,
     /// Whether the model is loaded in memory.
     pub is_loaded: bool,

@@ -149,8 +149,8 @@ pub struct LedgerEntry {
 
 /// Owner id under which a client's envelopes and prompt cache are stored; `account` is its usage ledger account.
 ///
-/// The id includes a key's digest: a key that replaces a revoked one of the same name inherits the account, but may
-/// belong to another person.
+/// For an API key, the id includes part of the key's digest: a key that replaces a revoked one of the same name inherits
+/// the account, but may belong to another person.
 pub fn client_data_owner_id(client: ClientIdentity, account: &str) -> String {
     match client {
         ClientIdentity::Anonymous => ANONYMOUS.to_owned(),
@@ -164,10 +164,10 @@ pub fn account_from_owner_id(owner: &str) -> &str {
     owner.split_once('#').map_or(owner, |(account, _)| account)
 }
 
-/// Private data that is stored atomically with the envelope of an answer.
+/// Usage charge, owner and salt of an answer: private data that is stored atomically with its envelope, but outside it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerAttribution {
-    /// The charge for the answer.
+    /// Usage ledger entry that charges the answer to the client's account.
     #[serde(flatten)]
     pub debit: LedgerEntry,
     /// Id of the client that may read the envelope, made by [`client_data_owner_id`]. `None` in records of earlier versions.

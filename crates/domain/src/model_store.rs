@@ -230,7 +230,7 @@ pub enum ModelInstallState {
     Installed,
     /// Listed as installed, but its file is gone or has a different size.
     Missing,
-    /// Installed, but its content has changed. It is refused until it is pulled again.
+    /// Installed, but its file content has changed. The node refuses to load the model until it is pulled again.
     Damaged,
     /// In the cache of Ollama, LM Studio or `huggingface_hub`; a pull links it without a copy.
     Cached,
@@ -255,7 +255,7 @@ impl ModelInstallState {
     }
 }
 
-/// Current stage of a pull.
+/// Current stage of a model download (pull).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = Stage)]
@@ -276,7 +276,7 @@ pub enum PullStage {
     Verifying,
 }
 
-/// Progress of a pull.
+/// Progress of a model download (pull).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PullProgress {
     /// Current stage.
@@ -306,9 +306,9 @@ impl PullProgress {
 pub struct DiskFull {
     /// Bytes still to be written.
     pub needed: u64,
-    /// Bytes that must stay free.
+    /// Disk space that must stay free, in bytes.
     pub floor: u64,
-    /// Bytes currently free.
+    /// Disk space that is currently free, in bytes.
     pub free: u64,
 }
 

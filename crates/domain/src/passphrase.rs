@@ -4,10 +4,11 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// Minimum length in characters (NIST SP 800-63B, section 5.1.1.1); the protected files are open to offline attack.
+/// Minimum passphrase length in characters (NIST SP 800-63B, section 5.1.1.1). Files encrypted with a passphrase can be
+/// brute-forced offline.
 pub const CHARS_MIN: usize = 8;
 
-/// Maximum length in bytes: about a page of text.
+/// Maximum passphrase length in bytes: about a page of text.
 pub const BYTES_MAX: usize = 1024;
 
 /// A passphrase. Zeroized on drop and never printed.

@@ -43,7 +43,7 @@ pub const TAGS_MAX: usize = 16;
 /// Maximum length of a tag, in characters.
 pub const TAG_CHARS_MAX: usize = 64;
 
-/// Maximum length of a source name, in characters.
+/// Maximum length of a source name (the client or agent that submitted a pattern), in characters.
 pub const SOURCE_CHARS_MAX: usize = 128;
 
 /// Maximum embedding dimension, that of the largest embedders in use.
@@ -63,7 +63,7 @@ pub const SIMILARITY_DEFAULT: f32 = 0.5;
 
 /// Cosine similarity from which two patterns are reported as near-duplicates.
 ///
-/// They may mean nearly the same, or the opposite in nearly the same words; the reader decides.
+/// Near-duplicates are only reported, not merged: nearly the same words can have the opposite meaning.
 pub const SIMILAR_MIN: f32 = 0.9;
 
 /// Maximum number of near-duplicates reported per pattern.
@@ -317,7 +317,7 @@ pub struct PatternPagination {
 /// Maximum number of patterns per page of a listing; a page is then at most 3 MB.
 pub const PAGE_MAX: usize = 100;
 
-/// Capacity limits of pattern memory.
+/// Limits on the number and total size of stored patterns, overall and per submitting source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PatternLimits {
     /// Maximum number of stored patterns. Each takes two kilobytes of memory at 384 dimensions.

@@ -11,13 +11,13 @@ pub enum ClientIdentity {
     V4(u32),
     /// The first 64 bits of an IPv6 address.
     V6(u64),
-    /// A local program that presents neither the token nor a key.
+    /// A program on this machine that presents neither the owner's token nor an API key.
     Anonymous,
     /// The holder of an API key, from any address: the first half of the key's digest.
     Key([u8; 16]),
     /// Another member of the federation, by its transport key.
     Member(bizra_proof::id::NodeId),
-    /// An agent of this node, by its space-padded name.
+    /// A WebAssembly agent of this node, by its space-padded name.
     Agent([u8; 24]),
 }
 
@@ -61,7 +61,7 @@ impl TokenBucketParams {
 /// generic cell rate algorithm, ITU-T I.371). Zero is a full bucket.
 type BucketFullAtNs = u64;
 
-/// Token buckets of all clients, `KINDS` per client.
+/// Token buckets of all clients: each client has one bucket for each of `KINDS` separate rate limits.
 ///
 /// When the client table is full, new clients share one set of buckets, so that they cannot hurt known clients.
 #[derive(Debug)]
@@ -78,7 +78,8 @@ pub struct ClientTokenBuckets<const KINDS: usize> {
 const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
-    /// Creates full buckets with these rules; a kind without a rule is unlimited.
+    /// Creates a rate limiter whose token buckets start full. `rules` holds the parameters of each rate limit; `None`
+    /// means unlimited.
     pub fn new(rules: [Option<TokenBucketParams>; KINDS], clients_max: usize) -> Self {
         let newcomers = [0; KINDS];
         Self { rules, clients: HashMap::new(), clients_max, newcomers, sweep_at_ns: 0 }

@@ -16,10 +16,10 @@ pub use rules::{
 
 mod rules;
 
-/// Lifecycle state of a child.
+/// Lifecycle state of a supervised child actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChildState {
-    /// Not running; waiting for its turn to start.
+    /// The child is not running, and is waiting for the supervisor to start it.
     Idle,
     /// The child is starting and is not running yet.
     Starting,
@@ -28,13 +28,13 @@ pub enum ChildState {
         /// Time at which the child finished starting.
         since: Duration,
     },
-    /// Asked to stop.
+    /// The child was asked to stop and has not exited yet.
     Stopping,
     /// Backing off before a restart.
     BackingOff,
     /// The child restarted too often, and is now retried only at a long fixed interval.
     Failed,
-    /// Terminated with its group.
+    /// The child has ended for good, because its supervision group is terminating.
     Done,
 }
 
@@ -64,7 +64,7 @@ pub enum SupervisionGroupEvent {
         /// Generation (start counter) of the child instance that exited before the delay.
         generation: u64,
     },
-    /// Shuts the group down.
+    /// Shuts down the supervisor's group of child actors.
     Shutdown,
 }
 
@@ -123,7 +123,7 @@ struct ChildRestartState {
     state: ChildState,
     generation: u64,
     budget: RestartBudget,
-    /// Consecutive failures within [`QUICK_EXIT_UPTIME`] of the start.
+    /// Number of consecutive times that the child failed within [`QUICK_EXIT_UPTIME`] of starting.
     quick_failures: u32,
     /// Consecutive failed starts.
     failed_starts: u32,
@@ -163,7 +163,7 @@ pub struct RestartStateMachine {
 }
 
 impl RestartStateMachine {
-    /// Creates a group that has not started.
+    /// Creates the state machine for a group of child actors, none of which has started yet.
     ///
     /// Each child comes with its last generation under a previous supervisor, or 0 if there was none.
     pub fn new(

@@ -110,7 +110,7 @@ impl SseParser {
         self.next_event()
     }
 
-    /// Parses the line at `start..to` in the buffer; an empty line ends an event.
+    /// Parses the line at `start..end` in the buffer; an empty line ends an event.
     fn parse_line(&mut self, start: usize, end: usize) -> Result<Option<SseEvent>, SseError> {
         let line = &self.buffer[start..end];
         // A byte order mark at the very beginning is not part of the text.

@@ -26,7 +26,7 @@ pub struct StopStringDecoder {
 }
 
 impl StopStringDecoder {
-    /// Creates a stream that ends at any of `stops`. Empty stop strings are ignored.
+    /// Creates a decoder that ends its output at any of `stops`. Empty stop strings are ignored.
     #[must_use]
     pub fn new(stops: &[String]) -> Self {
         let stops = stops.iter().filter(|stop| !stop.is_empty()).cloned().collect();

@@ -29,19 +29,19 @@ pub struct TokenPiece {
 /// The likeliest tokens at one position, the likeliest first, each with its logit after the bias and the penalties.
 pub type TopTokenLogits = Vec<(TokenPiece, f32)>;
 
-/// A model that has read a prompt, and predicts the tokens of a given answer to it.
+/// A model that has processed a prompt, and computes the next-token logits at each position of a given answer.
 pub trait TeacherForcing {
-    /// Failure of the engine.
+    /// Error of the inference engine that runs the model.
     type Error;
 
-    /// Returns the canonical tokens of `text`, without a BOS token.
+    /// Returns the tokenizer's own (canonical) tokenization of `text`, without a BOS token.
     fn tokenize(
         &mut self,
         text: &str,
     ) -> impl Future<Output = Result<Vec<TokenPiece>, Self::Error>>;
 
-    /// Returns the predictions after `answer[..from]`, `answer[..from + 1]` and so on: at least the first, and at most up
-    /// to that after all of `answer`.
+    /// Returns the top next-token logits after each of the prefixes `answer[..from]`, `answer[..from + 1]` and so on, up
+    /// to the whole `answer`. May stop early, but returns at least one entry.
     fn predict(
         &mut self,
         answer: &[u32],
@@ -52,9 +52,9 @@ pub trait TeacherForcing {
 /// The text that a model is claimed to have generated, with any markup around its reasoning and tool calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnswerTextWithMarkup {
-    /// Stretches of the text that are tokenized separately: all of it, or each recorded token.
+    /// Parts of the answer that are tokenized separately: the whole text, or the text of each token that was reported with it.
     pieces: Vec<String>,
-    /// Whether `pieces` are the recorded tokens, so that no other tokenization is tried.
+    /// Whether `pieces` are the token texts that were reported with the answer, so that no other tokenization is tried.
     is_tokenized: bool,
     /// Byte ranges that were rebuilt with the chat template, and may differ from what the model wrote.
     rebuilt: Vec<Range<usize>>,
@@ -64,16 +64,16 @@ pub struct AnswerTextWithMarkup {
 /// Way in which the text of an answer ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum AnswerEndKind {
-    /// With a complete token, at a limit.
+    /// The answer ends with a complete token, because generation reached a length limit.
     #[default]
     Limit,
-    /// With an end-of-generation token, which is checked too.
+    /// The answer ends with an end-of-generation token, which is checked like its other tokens.
     EndToken,
-    /// Perhaps inside a token, which a stop sequence or an incomplete character cut.
+    /// The answer may end in the middle of a token, cut off at a stop sequence or an incomplete UTF-8 character.
     Cut,
-    /// The answer's own text ends at this byte; the template's follows.
+    /// The generated text ends at this byte offset; the rest was added by the chat template.
     At(usize),
-    /// At the first invalid UTF-8, of which the text keeps no trace.
+    /// The checkable text ends at the first U+FFFD, because the invalid UTF-8 bytes that it replaced are lost.
     Undecodable,
 }
 
@@ -130,17 +130,17 @@ impl AnswerTextWithMarkup {
     }
 }
 
-/// The tokens of an answer with the model's predictions, ready to be weighed.
+/// The tokens recovered from an answer, each with the model's top logits at its position.
 #[derive(Clone, Debug)]
 pub struct TeacherForcedAnswer {
     tokens: Vec<RecoveredToken>,
     is_complete: bool,
 }
 
-/// Lets `model` read `raw`, the answer to `request`.
+/// Runs `model` over `raw`, the answer to `request`, to recover the answer's tokens and the top logits at each position.
 ///
 /// # Errors
-/// Those of `model`.
+/// If `model` fails to tokenize the answer or to compute its logits.
 pub async fn teacher_force_answer<M: TeacherForcing>(
     model: &mut M,
     request: &InferenceRequest,
@@ -151,7 +151,8 @@ pub async fn teacher_force_answer<M: TeacherForcing>(
 }
 
 impl TeacherForcedAnswer {
-    /// Weighs the evidence on `answer`. The model read `prompt_tokens` tokens before it. Takes about 0.3 ms per token.
+    /// Computes the statistical evidence on whether the model generated `answer`. `prompt_tokens` is the prompt's length
+    /// as tokenized for this check. Takes about 0.3 ms per token.
     pub fn into_evidence(
         self,
         request: &InferenceRequest,

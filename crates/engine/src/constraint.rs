@@ -72,7 +72,7 @@ fn compile_grammar_matcher(
     Ok(Matcher::new(Ok(parser.map_err(|error| format!("{error:#}"))?)))
 }
 
-/// Follows structured output byte by byte, to find the positions at which any engine's grammar left the model free.
+/// Follows structured output byte by byte, to find the positions at which no engine's grammar would have constrained sampling.
 ///
 /// Grammars for the same schema differ in whitespace and escapes, so only the inside of a string qualifies.
 pub(super) struct UnconstrainedStringDetector(Matcher);
@@ -99,7 +99,7 @@ impl UnconstrainedStringDetector {
         })
     }
 
-    /// Moves past `bytes`. If the grammar rejects them, no later position is free.
+    /// Advances the grammar state over `bytes`. If the grammar rejects them, all later positions count as constrained.
     pub(super) fn consume_bytes(&mut self, bytes: &[u8]) {
         let _ = self.0.consume_tokens(&bytes.iter().copied().map(u32::from).collect::<Vec<_>>());
     }

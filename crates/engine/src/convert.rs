@@ -273,7 +273,7 @@ fn read_tensors(
                 || info.shape.contains(&0)
             {
                 return Err(format!(
-                    "tensor {name} is {dtype:?} of shape {:?}, which is not supported",
+                    "cannot convert tensor {name}: unsupported type {dtype:?} or shape {:?}",
                     info.shape
                 )
                 .into());
@@ -367,7 +367,7 @@ fn read_decoder_model(
     let config: DecoderConfig = serde_json::from_value(read_json(folder, "config.json")?)
         .map_err(|error| format!("config.json: {error}"))?;
     if let Some(activation) = config.hidden_act.as_deref().filter(|it| *it != "silu") {
-        return Err(format!("the activation {activation:.32} is not supported").into());
+        return Err(format!("unsupported activation function {activation:.32}").into());
     }
     let head_width =
         config.head_dim.unwrap_or(config.hidden_size / config.num_attention_heads.max(1));

@@ -52,7 +52,8 @@ const BATCH_TOKENS: usize = 256;
 
 /// Maximum size of an embedding model's config file, in bytes.
 ///
-/// This and the next two limits are several times the sizes of the largest encoders that are practical on a CPU.
+/// This limit and those for the tokenizer and weight files are several times the sizes of the largest encoders that are
+/// practical on a CPU.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 const TOKENIZER_BYTES_MAX: u64 = 64 << 20;
 const WEIGHTS_BYTES_MAX: u64 = 4 << 30;
@@ -405,7 +406,7 @@ fn read_hyperparameters(metadata: GgufMetadata<'_>) -> Result<BertHyperparameter
         },
     };
     if !shape.hidden_size.is_multiple_of(shape.heads) {
-        return Err("the hidden size is not a multiple of the number of heads".to_owned());
+        return Err("BERT hidden size is not a multiple of the attention head count".to_owned());
     }
     Ok(shape)
 }

@@ -13,7 +13,7 @@ pub(super) const SPACE: char = '\u{2581}';
 /// Invalid or unsupported tokenizer metadata.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VocabularyError {
-    /// An entry is missing or of the wrong type.
+    /// A GGUF metadata entry is missing or of the wrong type.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// Unsupported `tokenizer.ggml.model`.

@@ -31,7 +31,7 @@ pub enum GgufHeaderError {
     #[error("failed to read the GGUF header: {0}")]
     Io(#[from] io::Error),
     /// The file does not start with the `GGUF` magic.
-    #[error("file does not begin with GGUF; convert the model to GGUF first")]
+    #[error("file does not begin with GGUF magic bytes; convert the model to GGUF first")]
     NotGguf,
     /// Unsupported GGUF version.
     #[error("GGUF version {0} is not supported; expected little-endian version 2 or 3")]
@@ -53,7 +53,7 @@ pub enum GgufHeaderError {
         max: u64,
     },
     /// A value's type is unknown or not supported.
-    #[error("metadata {key}: value type {code} is not supported")]
+    #[error("GGUF metadata {key}: value type {code} is not supported")]
     ValueType {
         /// Metadata key.
         key: String,

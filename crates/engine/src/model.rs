@@ -255,8 +255,8 @@ impl EdgeModel {
         encode(segments)
     }
 
-    /// Returns how many of the request's `total_tokens` [`Self::prompt_tokens`] belong to the partial answer that it resumes;
-    /// 0 if there is none.
+    /// Returns the number of prompt tokens that belong to the partial answer that the request resumes; 0 if there is
+    /// none. `total_tokens` is the length of [`Self::prompt_tokens`].
     #[must_use]
     pub fn count_resumed_answer_tokens(
         &self,
@@ -378,7 +378,7 @@ fn load_from_model_bytes(
     })
 }
 
-/// Returns the `declared_name` name, or `fallback` if it is empty, without control characters that would corrupt logs.
+/// Returns the model name `declared_name`, or `fallback` if it is empty, without control characters that would corrupt logs.
 pub(super) fn sanitize_model_name(declared_name: Option<&str>, fallback: &str) -> String {
     let clean = |name: &str| -> String {
         name.trim().chars().filter(|letter| !letter.is_control()).take(NAME_CHARS_MAX).collect()

@@ -226,7 +226,7 @@ fn inspect_files_in_subprocess<T: DeserializeOwned>(
             let errors = String::from_utf8_lossy(&output.stderr);
             let last = errors.lines().next_back().unwrap_or_default();
             said.push(Err(format!(
-                "the engine crashed while reading the header: {last} ({})",
+                "the engine crashed while reading the model file's header: {last} ({})",
                 output.status
             )));
         }

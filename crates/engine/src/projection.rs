@@ -96,7 +96,7 @@ pub(super) fn apply_linear_layers_to_token<const N: usize>(
     Ok(products)
 }
 
-/// Returns the kernel format of `weight`, if this CPU has a matrix-vector kernel for it.
+/// Returns the quantization format of `weight`, if this CPU has a matrix-vector kernel for it.
 fn supported_matvec_format(weight: &QTensor) -> Option<QuantFormat> {
     let format = match weight.dtype() {
         GgmlDType::Q4_0 => QuantFormat::Q4_0,

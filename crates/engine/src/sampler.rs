@@ -34,7 +34,7 @@ impl LlamaCppUniformRng {
         Self(Mt::new(seed_as_u32(seed)))
     }
 
-    /// Draws as C++'s `std::generate_canonical<double>` does: two words, the low one first.
+    /// Draws as C++'s `std::generate_canonical<double>` does: from two 32-bit Mersenne Twister outputs, the low half first.
     pub(crate) fn draw(&mut self) -> f64 {
         const WORD: f64 = (1_u64 << 32) as f64;
         let (low, high) = (f64::from(self.0.next_u32()), f64::from(self.0.next_u32()));
@@ -175,7 +175,8 @@ pub(crate) fn apply_top_k_top_p_min_p(candidates: &mut Vec<Candidate>, sampling:
     }
 }
 
-/// Returns the running sums of the candidates' unnormalized probabilities at `temperature`. The likeliest weighs 1.
+/// Returns the running sums of the candidates' unnormalized probabilities at `temperature`. The likeliest candidate has
+/// weight 1.
 pub(crate) fn cumulative_weights(candidates: &[Candidate], temperature: f64) -> Vec<f64> {
     let top = candidates.iter().map(|it| it.logit).fold(f32::NEG_INFINITY, f32::max);
     let temperature = (temperature as f32).max(f32::MIN_POSITIVE);

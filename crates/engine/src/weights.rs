@@ -23,7 +23,7 @@ const HEAD_DIM_MAX: usize = 4096;
 /// Invalid or unsupported hyperparameters or tensors.
 #[derive(Debug, thiserror::Error)]
 pub enum WeightsError {
-    /// An entry is missing or of the wrong type.
+    /// A GGUF metadata entry is missing or of the wrong type.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// Unsupported architecture.
@@ -54,7 +54,7 @@ pub enum WeightsError {
         expected: Vec<usize>,
     },
     /// A tensor that the architecture does not use. Ignoring it would produce wrong output.
-    #[error("tensor {0} is not used by this architecture")]
+    #[error("tensor {0} is not used by the model's architecture")]
     Unused(String),
     /// Reading a tensor failed.
     #[error("failed to read tensor {tensor}: {error}")]

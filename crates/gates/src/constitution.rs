@@ -208,7 +208,7 @@ impl Constitution {
         self.version().split('.').filter_map(|number| number.parse().ok()).collect()
     }
 
-    /// Evaluates the constitution's rules for model output and envelopes against the scores and flags in `facts`.
+    /// Evaluates those rules of the constitution that target model output or envelopes, using the scores and flags in `facts`.
     ///
     /// A rule with a missing input is undecided, and then the verdict is never compliant. Proposal rules are evaluated
     /// where votes are counted.

@@ -155,9 +155,9 @@ pub struct FateInputs<'a> {
     pub intent_of_output: Option<Digest>,
     /// Whether the output satisfies its contract: declared constraints such as format and length.
     pub contract_holds: Option<bool>,
-    /// The key whose signature over the output was verified, or that will seal it.
+    /// Public key whose signature over the output was verified, or with which the output will be signed.
     pub signer: Option<PublicKey>,
-    /// Known keys: this node's, its peers', and their successors.
+    /// Accepted public signing keys: this node's, its peers', and the keys that succeeded them through rotation.
     pub known_keys: Option<&'a [PublicKey]>,
     /// Whether the store for gate receipts (records of check results) is available and writable.
     pub receipt_ready: Option<bool>,
@@ -176,7 +176,7 @@ pub struct FateInputs<'a> {
     pub ihsan: Option<Score>,
     /// Cost of the action.
     pub cost: Option<ActionCost>,
-    /// Maximum cost at this autonomy level.
+    /// Maximum cost allowed for an action at the autonomy level `autonomy`.
     pub cost_max: Option<ActionCost>,
     /// Degree to which the action runs without human oversight, which selects its risk limit.
     pub autonomy: Option<AutonomyLevel>,

@@ -103,8 +103,8 @@ pub struct ContentMetadata {
 
 /// Action that would be taken on the checked content, with its cost and risk, as input for the FATE policy check.
 ///
-/// `None` is a missing input, except for `risk` and `approval`. The gates measure harm, Ihsan and the contract
-/// themselves.
+/// `None` is a missing input, except for `risk` and `approval`. The gates themselves measure harm, Ihsan (quality) and
+/// compliance with the output constraints.
 #[derive(Clone, Debug, Default)]
 pub struct FateProposedAction {
     /// Hash of the action's declared intent (its stated purpose).

@@ -117,19 +117,19 @@ pub struct IhsanInputs<'a> {
     pub signature: Option<bool>,
     /// Number of parent envelopes that the response cites, and how many of them this node has.
     pub provenance: Option<ProvenanceResolutionCounts>,
-    /// Number of recent responses per model provider, including idle ones. With `None` or fewer than two providers, the
-    /// evenness of their shares cannot be scored.
+    /// Number of recent responses per model provider, including providers that served none. With `None` or fewer than two
+    /// providers, the anti-centralization dimension cannot be scored.
     pub provider_counts: Option<&'a [u64]>,
 }
 
 /// Allowed and actual usage of one resource (tokens, characters or latency) for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResourceUsageAndLimit {
-    /// The resource, which determines the unit.
+    /// Measured resource (tokens, characters or latency), which determines the unit of `used` and `allowed`.
     pub resource: ResponseUsageMetric,
     /// Amount of the resource that the response used, in the resource's unit.
     pub used: u64,
-    /// Allowed usage.
+    /// Amount of the resource that the response may use, in the resource's unit.
     pub allowed: u64,
 }
 
@@ -171,7 +171,7 @@ pub struct IhsanAssessment {
     evidence: [Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>; 8],
 }
 
-/// Scores each of the eight quality dimensions for which `inputs` has the inputs.
+/// Scores a response on each of the eight Ihsan (quality) dimensions for which `inputs` has the required data.
 pub fn assess_dimensions(inputs: &IhsanInputs<'_>) -> IhsanAssessment {
     IhsanAssessment {
         evidence: IhsanDimension::ALL.map(|dimension| verify::score_dimension(dimension, inputs)),

@@ -72,7 +72,8 @@ impl CredentialLeakFilter {
         released
     }
 
-    /// Returns the buffered text. Call this only after the gates have passed the whole completion.
+    /// Returns the withheld text without scanning it for credentials. Call this only after the whole completion has passed
+    /// the gates (content checks).
     pub fn take_remaining_unscanned(&mut self) -> String {
         self.text.split_off(self.released)
     }

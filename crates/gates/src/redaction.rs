@@ -29,7 +29,7 @@ use crate::harm::{self, HarmCategory, HarmKind};
 /// or a shell.
 const PREFIX: &str = "BZR_";
 
-/// Hex digits of a placeholder's hash: 64 bits.
+/// Number of hex digits (64 bits) of the hash in the placeholder that replaces a redacted secret.
 const HASH_DIGITS: usize = 16;
 
 /// Maximum number of distinct secrets and personal data items that can be redacted in one request.
@@ -53,7 +53,7 @@ pub struct Redactor {
     key: [u8; 32],
     /// Kinds of personal data to redact in addition to secrets.
     pub personal: Vec<HarmKind>,
-    /// Custom detection rules.
+    /// Owner-configured rules that detect further secrets to redact.
     pub rules: Vec<SecretRuleSet>,
     /// Custom literal values to redact.
     pub literals: Vec<String>,
@@ -166,7 +166,8 @@ impl Redactor {
     }
 }
 
-/// Splits a PEM block into its lines, since tools may add line numbers or escapes. Other ranges stay whole.
+/// Splits a PEM block into its lines, since tools may add line numbers or escapes. A `range` of `text` that is not a PEM
+/// block is returned whole.
 fn split_pem_lines(text: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     let value = &text[range.clone()];
     if !value.starts_with(b"-----BEGIN") {
@@ -183,7 +184,7 @@ fn split_pem_lines(text: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     lines.collect()
 }
 
-/// Whether `value` is a placeholder, which a client can send back if it was not restored.
+/// Whether `value` is a redaction placeholder. A client may send one that an earlier response left in place of a secret.
 fn is_placeholder(value: &str) -> bool {
     let hash = value.strip_prefix(PREFIX).and_then(|it| it.split_once('_'));
     hash.is_some_and(|(_, hash)| {

@@ -228,7 +228,7 @@ fn snr_report_from_stats(tally: &tally::TextStats) -> SnrReport {
     }
 }
 
-/// Weighted geometric mean of the components that are present.
+/// Weighted geometric mean of `parts`, given as (weight, score); parts without a score are skipped.
 fn geometric_mean(parts: &[(f64, Option<Score>)]) -> f64 {
     let (mut sum, mut weights) = (0.0, 0.0);
     for (weight, part) in parts {

@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use crate::constitution::document::{Penalty, TrustSettings};
 use crate::score::Score;
 
-/// Maximum number of tracked senders (about a megabyte).
+/// Maximum number of message senders whose reputation is tracked (about a megabyte of memory).
 ///
-/// Keys are free to create, so a sender can always evade a penalty with a new one. This limit only bounds memory.
+/// A sender can always evade a penalty by generating a new signing key. This limit only bounds memory.
 pub const SENDERS_MAX: usize = 10_000;
 
 const DAY_MS: i64 = 24 * 3600 * 1000;
@@ -103,7 +103,7 @@ impl Reputations {
         self.0.get(sender).copied().unwrap_or(Reputation::FULL)
     }
 
-    /// Number of tracked senders.
+    /// Number of senders whose reputation is in the table.
     pub fn len(&self) -> usize {
         self.0.len()
     }
@@ -147,7 +147,8 @@ impl Reputations {
         Some(ReputationChange { sender: *sender, reputation: standing, evicted: forgotten })
     }
 
-    /// If the table is full, evicts all recovered senders, or else the one with the best reputation.
+    /// Makes room in a full reputation table: evicts all senders whose penalties have worn off or, if there are none, the
+    /// sender with the best reputation.
     fn evict_if_full(
         &mut self,
         sender: &SenderKey,

@@ -14,7 +14,8 @@ const HISTORY: usize = 128;
 const STRIDE_MAX: u32 = 128;
 /// Factor by which the running event count of a burst rule decays per tick (10 s); the half-life is six minutes.
 const COUNT_DECAY: f64 = 0.98;
-/// EWMA weight per tick for a baseline ratio or count, which adapts within hours.
+/// Weight of each tick (10 s) in the moving average (EWMA) that is the baseline of a failure ratio or event count. The
+/// baseline adapts within hours.
 const BASELINE_EWMA_WEIGHT: f64 = 0.001;
 /// Number of ticks (10 s each) of steady traffic after which a drop to zero counts as an anomaly.
 const STEADY_TICKS: u32 = 60;
@@ -38,7 +39,7 @@ pub enum AnomalyCondition {
         /// Value below which nothing is reported, in the unit of the series.
         floor: f64,
     },
-    /// The value is below its baseline, the 10th percentile, by this factor.
+    /// The metric is below its baseline (the 10th percentile of its history) divided by the given factor.
     Fall(f64),
     /// Too many requests fail: by a likelihood-ratio test, the failure ratio is closer to the alarming level than to
     /// its baseline. That level is this value or four times the baseline, whichever is higher.
@@ -48,7 +49,7 @@ pub enum AnomalyCondition {
     /// Fixed threshold and number of samples: fires once the samples at or above the threshold outnumber those below it
     /// by that number.
     Limit(f64, u32),
-    /// Steady traffic, averaging at least this much per tick, has stopped.
+    /// Steady traffic, averaging at least the given count per tick (10 s), has dropped to zero.
     Silence(f64),
 }
 

@@ -47,7 +47,7 @@ const EVIDENCE_MAX: usize = 16;
 /// dropped.
 const STALE_TICKS: u64 = 30;
 const EVICT_TICKS: u64 = 20_000;
-/// Cool-down in ticks: an anomaly that recurs within it reopens the same alert, without a notification.
+/// Number of sampling intervals after an alert is resolved during which a recurrence reopens it without a notification.
 const COOL_DOWN_TICKS: u64 = 60;
 /// Alerts that start within this many sampling intervals of each other share a group id.
 const GROUP_TICKS: u64 = 12;
@@ -174,12 +174,12 @@ impl Hunter {
         &self.findings
     }
 
-    /// Number of tracked series.
+    /// Number of metric time series that the anomaly detector tracks.
     pub fn series_count(&self) -> usize {
         self.series.values().map(BTreeMap::len).sum()
     }
 
-    /// Number of readings dropped as invalid or because of the series limit.
+    /// Number of metric readings dropped because they were invalid or their metric already had too many time series.
     pub fn dropped_sample_count(&self) -> u64 {
         self.dropped
     }

@@ -25,7 +25,7 @@ pub enum AlertSeverity {
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingSignal)]
 pub enum MonitoredMetric {
-    /// 1 if free space is below twice the store's minimum, or the store rejects writes.
+    /// 1 if free disk space is below twice the minimum that the node's database requires, or the database rejects writes.
     DiskFull,
     /// Fraction of the free disk space that would be used up in an hour.
     DiskFilling,
@@ -70,7 +70,7 @@ pub enum MonitoredMetric {
     Queue,
     /// Requests shed because a backend's queue was full.
     Shed,
-    /// Mean latency of a route that uses no model, in seconds.
+    /// Mean latency in seconds of an HTTP route that runs no inference.
     Latency,
     /// Prompts and answers that the gates (content checks) rejected.
     Refusals,
@@ -92,7 +92,7 @@ pub(crate) struct MetricAlertSpec {
     pub(crate) unit: fn(f64) -> String,
     /// Name of the web UI page that alerts for this metric link to.
     pub(crate) view: &'static str,
-    /// Text templates: summary, benign explanation and remedy.
+    /// Templates for the texts of this metric's alerts: summary, possible harmless cause and remedy.
     pub(crate) templates: [&'static str; 3],
 }
 

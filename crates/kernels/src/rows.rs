@@ -112,7 +112,8 @@ mod avx2 {
     }
 
     impl MatVecKernel<'_> {
-        /// Accumulates each row's dot product with `add`, which takes one block and the matching groups of the vector.
+        /// Adds each matrix row's dot product with the input vector to the output. `add` accumulates the product of one
+        /// quantized weight block and the matching part of the vector.
         #[inline(always)]
         fn for_each_row<const BYTES: usize, const GROUPS: usize>(
             self,
@@ -153,7 +154,7 @@ mod avx2 {
             self.offsets += offset * x.sum;
         }
 
-        /// Adds the scaled products of unsigned and signed bytes.
+        /// Adds `scale` times the dot product of 32 unsigned and 32 signed bytes to the accumulator.
         #[inline(always)]
         fn accumulate_scaled_dot(&mut self, unsigned: __m256i, signed: __m256i, scale: f32) {
             let V3 { avx, avx2, fma, .. } = self.simd;

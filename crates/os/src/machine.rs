@@ -14,7 +14,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// Maximum bytes read from a system file; all of them are much smaller.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Maximum entries scanned per GPU directory.
+/// Maximum number of entries read from each system directory that lists GPUs.
 const GPUS_MAX: usize = 64;
 
 /// Detects the CPUs, memory, cgroup limits and GPUs available to this process.

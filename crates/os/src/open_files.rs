@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Descriptors reserved for non-connection uses: the store, the log, models and the runtime.
+/// Number of file descriptors reserved for uses other than connections: the database, log and model files, and the runtime.
 const RESERVED_FDS: u64 = 64;
 
 /// Raises the soft limit on open files, which shells keep low for `select`, to the hard limit. Returns a warning if it

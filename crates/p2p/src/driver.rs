@@ -19,7 +19,7 @@ use super::paths::ConnectionTable;
 use super::pending::HandshakeLimiter;
 use super::{P2pError, is_circuit, is_quic, map_dial_error, to_quic_multiaddr};
 
-/// Retry interval for binding the UDP port. The previous network instance holds it for a few round trips.
+/// Retry interval for binding the UDP port. After a swarm restart, the old swarm keeps the port for a few round trips.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of failed attempts to bind the UDP port after which a warning is logged that the port is in use.
@@ -55,8 +55,8 @@ pub(super) enum SwarmCommand {
 
 struct PendingDial {
     peer: PeerId,
-    /// Whether the dial goes through a relay. It then does not wait for a direct dial, which a firewall may leave
-    /// unanswered.
+    /// Whether the dial goes through a relay. A relayed dial does not wait for a pending direct dial, which a firewall may
+    /// leave unanswered.
     is_relayed: bool,
     waiting: Vec<DialReply>,
 }

@@ -90,7 +90,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Handshake timeout, inbound and outbound.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Maximum attempts to open a stream that closes before the peer accepts it.
+/// Maximum attempts to open a stream to a peer. An attempt is repeated if the stream closes before the peer accepts it.
 const OPEN_ATTEMPTS_MAX: u32 = 5;
 /// Delay between attempts to open a stream.
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(3);
@@ -156,7 +156,7 @@ impl std::fmt::Debug for P2pNetwork {
     }
 }
 
-/// Clones of one network are equal.
+/// Two handles are equal if they refer to the same libp2p swarm.
 impl PartialEq for P2pNetwork {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.task, &other.task)
@@ -385,7 +385,7 @@ impl P2pNetwork {
         );
     }
 
-    /// Refuses new streams from and to these peers, and allows those of all others.
+    /// Replaces the peer blocklist with `peer_ids`. New streams from and to blocked peers are refused.
     pub fn set_blocked_peers<'a>(&self, peer_ids: impl Iterator<Item = &'a String>) {
         self.blocked.store(Arc::new(peer_ids.filter_map(|it| it.parse().ok()).collect()));
     }

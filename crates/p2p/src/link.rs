@@ -94,8 +94,8 @@ impl PeerRoutingEntry {
         (1..MEMBERS_MAX).map(place).collect()
     }
 
-    /// Subscribes to all peer slots in `peer_slots`, replacing any earlier subscriber. Returns two channels: reports of
-    /// invalid answers from peers, and answers to spot-check.
+    /// Subscribes to the answers of all peers in the router's table `peer_slots`, replacing any earlier subscriber. Returns
+    /// two channels: reports of invalid answers from peers, and answers to spot-check.
     pub fn subscribe_to_answer_reports(
         peer_slots: &[Self],
     ) -> (mpsc::Receiver<InvalidPeerAnswer>, mpsc::Receiver<PeerAnswerToSpotCheck>) {
@@ -107,27 +107,28 @@ impl PeerRoutingEntry {
         (bad, answers)
     }
 
-    /// Slot name: `peer-1`, `peer-2` and so on.
+    /// Name of this entry in the router's peer table: `peer-1`, `peer-2` and so on.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Returns the peer currently available in this slot.
+    /// Returns the peer that occupies this entry of the router's peer table, if it is available for inference.
     pub fn current_peer(&self) -> Option<Arc<AvailablePeer>> {
         self.link.load_full()
     }
 
-    /// Whether the slot has no available peer.
+    /// Whether this entry of the router's peer table has no available peer.
     pub fn is_vacant(&self) -> bool {
         self.link.load().is_none()
     }
 
-    /// Sets or clears the slot's peer.
+    /// Sets or clears the peer that occupies this entry of the router's peer table.
     pub fn set_current_peer(&self, link: Option<AvailablePeer>) {
         self.link.store(link.map(Arc::new));
     }
 
-    /// Names of the federation members that may have models but are currently unavailable. Shared by all slots.
+    /// Names of the federation members that may have models but are currently unavailable. Shared by all entries of the
+    /// router's peer table.
     pub fn unavailable_members(&self) -> Arc<Vec<String>> {
         self.away.load_full()
     }

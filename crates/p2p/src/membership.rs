@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::P2pNetwork;
 
-/// Watch channel for the membership view. Written only by gossip, and outlives every actor. `None` until the node has
-/// opened a network once.
+/// Watch channel for the membership view. Written only by the gossip actor; outlives every actor. Holds `None` until the
+/// node first starts its peer-to-peer network.
 pub type MembershipWatchSender = watch::Sender<Option<MembershipSnapshot>>;
 
 /// Snapshot of this node's federation membership: its key, the member list and the network handle.
@@ -25,8 +25,8 @@ pub struct MembershipSnapshot {
     pub roster: Roster,
     /// Id of the federation's genesis (founding) document, as named in the invitation that this node joined with.
     pub invited_to: Option<Digest>,
-    /// Network handle; `None` while the network is closed. Drop all clones as soon as this changes: they keep the port
-    /// open.
+    /// Handle to the peer-to-peer network; `None` while it is stopped. Drop all clones of a handle as soon as a new
+    /// snapshot replaces it, because they keep the listen port open.
     pub network: Option<P2pNetwork>,
 }
 

@@ -13,14 +13,14 @@ use libp2p::{Multiaddr, PeerId, mdns};
 use tokio::sync::watch;
 use tracing::warn;
 
-/// TTL of an announcement, and the query interval. A node also queries immediately when it gets an address.
+/// TTL of an mDNS announcement, and the interval between mDNS queries. A node also queries as soon as it gets an address.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(120);
 const QUERY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Maximum announcements tracked. More than this indicates a flood and stops discovery.
+/// Maximum number of mDNS announcements tracked. More than this indicates a flood and stops discovery.
 const ANNOUNCEMENTS_MAX: usize = 256;
 
-/// Maximum addresses per peer.
+/// Maximum number of addresses kept for each peer that mDNS discovers.
 const ADDRESSES_MAX: usize = 8;
 
 /// Peers currently discovered by mDNS. Cheap to clone.
@@ -60,10 +60,11 @@ impl MdnsPeers {
         }
     }
 
-    /// Announces the `listen_addresses` addresses and records discovered peers until the channel's sender is dropped.
+    /// Announces `listen_addresses` by mDNS and records discovered peers, until the sender of that watch channel is
+    /// dropped.
     ///
-    /// Uses a dedicated thread and runtime, because the library's tasks outlive its behaviour and would keep responding
-    /// for a node that has left.
+    /// Uses a dedicated thread and runtime, because libp2p's mDNS tasks outlive their `Behaviour` and would keep answering
+    /// queries after the node has left the network.
     pub(super) fn start(
         &self,
         local_peer_id: PeerId,

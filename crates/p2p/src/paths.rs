@@ -8,7 +8,7 @@ use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{ConnectionError, ConnectionId};
 use libp2p::{Multiaddr, PeerId};
 
-/// Maximum peers whose last close reason is kept.
+/// Maximum number of peers for which the reason why their last connection closed is kept.
 const CLOSE_REASONS_MAX: usize = 64;
 
 /// Open peer connections and the close reasons of recent ones, written by the swarm task. Cheap to clone.

@@ -103,7 +103,8 @@ pub struct AnswerPayload {
     /// Position of the answer in a conversation that the client named.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationChainLink>,
-    /// Fields of other versions, such as the unsalted `system_hash` and `history_hash` of earlier ones.
+    /// Payload fields unknown to this version of the node, such as the unsalted `system_hash` and `history_hash` that
+    /// earlier versions signed.
     #[serde(flatten)]
     #[schema(ignore)]
     pub other: Map<String, Value>,
@@ -116,7 +117,7 @@ impl AnswerPayload {
     /// A description of the problem, if it is another kind of payload or a field has the wrong type.
     pub fn from_value(payload: &Value) -> Result<Self, String> {
         if payload["type"] != INFERENCE && payload["type"] != REFUSAL {
-            return Err("not the envelope of an answer".to_owned());
+            return Err("not the envelope of an answer: the payload's type is neither `inference` nor `refusal`".to_owned());
         }
         // The canonical form turns the `4.0` of some JSON libraries back into an integer.
         let canonical = to_canonical_bytes(payload).map_err(|error| error.to_string())?;
@@ -124,14 +125,14 @@ impl AnswerPayload {
             .map_err(|error| format!("invalid answer payload: {error}"))
     }
 
-    /// Whether `prompt_hash` is salted, as it is unless an earlier version made the request.
+    /// Whether `prompt_hash` is salted; false only for requests made by earlier versions of the node.
     pub fn is_salted(&self) -> bool {
         self.prompt_hash.starts_with("sha256:")
     }
 }
 
-/// Parameters of an answer. A node's own engines use no sampler but these; a model server fills in omitted ones from
-/// its own configuration.
+/// Sampling parameters with which an answer was generated. A node's own engines apply no others; a separate model server
+/// takes omitted ones from its own configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct GenerationSettings {
@@ -265,7 +266,8 @@ pub struct ConversationChainLink {
 }
 
 impl ConversationChainLink {
-    /// Returns the link of the turn that follows `latest`, a turn number with its envelope, in the conversation `id`.
+    /// Returns the hash chain link for the next answer in conversation `id`. `latest` is the previous answer's turn number
+    /// and envelope, or `None` if there is no previous answer.
     pub fn for_next_turn(id: &str, latest: Option<&(u64, EnvelopeSummary)>) -> Self {
         Self {
             id: id.to_owned(),

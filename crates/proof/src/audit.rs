@@ -12,24 +12,24 @@ use serde_json::{Map, Value, json};
 use crate::digest::Digest;
 use crate::{bytes, json as strict};
 
-/// Name of the active log file in the data directory.
+/// Name of the active audit log file in the data directory.
 pub const FILE_NAME: &str = "audit.log";
 /// Name of the file that records the audit log's first and last position, so that truncation is detected.
 pub const ANCHOR_NAME: &str = "audit.head";
-/// Name prefix of a rotated log file; followed by its first sequence number and `.log`.
+/// Name prefix of a rotated audit log file; followed by its first sequence number and `.log`.
 pub const ARCHIVE_PREFIX: &str = "audit-";
 
 /// Domain separation prefix for record hashes.
 const DOMAIN: &[u8] = b"bizra-audit-v1:";
 
-/// Maximum line length in bytes. A typical record has about 350; a longer line than this is invalid.
+/// Maximum length in bytes of a valid line of the audit log. A typical record has about 350 bytes.
 pub const LINE_BYTES_MAX: usize = 4096;
 
 /// Size in bytes of the file that records the audit log's first and last position. Fixed, so that a single write
 /// replaces it.
 const ANCHOR_BYTES: usize = 256;
 
-/// Name of the rotated file that starts at `first_seq`. Names sort chronologically.
+/// Name of the rotated audit log file whose first record has the sequence number `first_seq`. Names sort chronologically.
 pub fn archive_name(first_seq: u64) -> String {
     format!("{ARCHIVE_PREFIX}{first_seq:020}.log")
 }
@@ -99,7 +99,7 @@ pub struct AuditChainHead {
 pub struct AuditChainBounds {
     /// Sequence number and hash of the record before the oldest retained one.
     pub first: AuditChainHead,
-    /// Sequence number and hash of the last audit record that was on disk when the anchor was written.
+    /// Sequence number and hash of the last audit record that was on disk when the `audit.head` file was written.
     pub last: AuditChainHead,
 }
 
@@ -264,7 +264,7 @@ impl AuditChainBounds {
     /// First and last position of an empty audit log.
     pub const START: Self = Self { first: AuditChainHead::START, last: AuditChainHead::START };
 
-    /// Serializes the anchor as one JSON line, padded to 256 bytes.
+    /// Serializes the audit log's first and last position for the `audit.head` file: one JSON line, padded to 256 bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let head =
             |head: &AuditChainHead| json!({ "seq": head.seq, "hash": bytes::to_hex(&head.hash) });

@@ -18,10 +18,10 @@ pub const BUNDLE_BYTES_MAX: usize = 64 << 20;
 #[serde(default)]
 #[schema(description = "An answer with its question and its proofs, for offline verification.")]
 pub struct Bundle {
-    /// Input of the model; omitted if it is left out.
+    /// Everything that the model read (messages, tools, required format); `None` if the bundle does not disclose it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub question: Option<Question>,
-    /// Salt of the question's hash; omitted with the question.
+    /// Salt of the envelope's `prompt_hash`; omitted whenever `question` is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub salt: Option<Salt>,
     /// The model's reasoning, of which the envelope has only the hash.
@@ -36,7 +36,7 @@ pub struct Bundle {
     /// Proof that the envelope is in the node's transparency log (C2SP tlog-proof), with any cosignatures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_proof: Option<String>,
-    /// Records of the key rotations since the envelope was signed, oldest first. The last key signs the log.
+    /// Records of the key rotations since the envelope was signed, oldest first. The newest key signs the transparency log.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<Object>)]
     pub key_rotations: Vec<Value>,
@@ -56,8 +56,8 @@ impl Bundle {
     }
 }
 
-/// Checks that `turns` are one node's consecutive turns of one conversation, from the first. Turns after the last cannot
-/// be missed, since nothing refers to them.
+/// Checks that `turns` are consecutive answers of one node in one conversation, starting with its first answer. Answers
+/// removed from the end cannot be detected, since nothing refers to them.
 ///
 /// # Errors
 /// A description of the first gap.
@@ -74,10 +74,15 @@ pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, Bundle)]) -> Result
             return Err(format!("{} belongs to another conversation or signing key", envelope.id));
         }
         if link.turn != number {
-            return Err(format!("turn {number} is missing: turn {} is in its place", link.turn));
+            return Err(format!(
+                "conversation turn {number} is missing: found turn {} instead",
+                link.turn
+            ));
         }
         if link != expected_here {
-            return Err(format!("turn {number} does not follow the turn before it in this file"));
+            return Err(format!(
+                "turn {number} does not follow the preceding conversation turn: hash mismatch"
+            ));
         }
         let previous = Some(envelope.content_hash.to_hex());
         expected = Some(ConversationChainLink { turn: number + 1, previous, ..link });

@@ -184,7 +184,7 @@ impl EnvelopeDraft {
     }
 }
 
-/// Signed header fields, except those derived from the key.
+/// Signed fields of an envelope's header, except those derived from the signer's public key.
 #[derive(Clone, Debug)]
 struct SignedHeader {
     id: EnvelopeId,
@@ -297,7 +297,7 @@ impl UnsignedEnvelope {
         SignaturePurpose::Envelope.sha256_of_signing_input(&self.signing_bytes)
     }
 
-    /// Replaces the key in the header. The envelope must then be signed with that key.
+    /// Replaces the signer's public key in the envelope's header. The envelope must then be signed with that key.
     ///
     /// # Errors
     /// [`SealError::Invalid`], as for [`EnvelopeDraft::into_unsigned_envelope`].
@@ -382,7 +382,8 @@ impl SealedEnvelope {
         Ok(Self { head: EnvelopeSummary::from_envelope(&json)?, json: json.into() })
     }
 
-    /// Whether both envelopes were created from the same unsigned contents, by any key. Used when an id is repeated.
+    /// Whether two envelopes are equal except for their signer and signature. Used to compare envelopes that have the same
+    /// id.
     pub fn equals_ignoring_signer(&self, other: &Self) -> bool {
         let fields = |sealed: &Self| {
             let Value::Object(mut fields) = sealed.to_value() else { return None };
@@ -406,7 +407,7 @@ pub enum SealError {
     /// The envelope log or the signing key is unavailable.
     #[error("{0}")]
     Unavailable(String),
-    /// The log cannot grow because the disk is nearly full.
+    /// The envelope log cannot grow because the disk is nearly full.
     #[error("{0}")]
     Full(String),
 }

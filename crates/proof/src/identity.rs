@@ -116,7 +116,7 @@ impl PublicKey {
     /// Verifies strictly that this key signed `message` for `key_use`.
     ///
     /// # Errors
-    /// [`VerifyError::Mismatch`] if it did not.
+    /// [`VerifyError::Mismatch`] if the signature is not by this key over `message`.
     pub fn verify(
         &self,
         key_use: SignaturePurpose,
@@ -135,11 +135,11 @@ impl PublicKey {
     /// Verifies a signature over an arbitrary message, in either the prehashed ([`SignaturePurpose::Message`]) or the raw
     /// ([`SignaturePurpose::RawMessage`]) scheme.
     ///
-    /// The two sign different bytes, so accepting both admits no signature that the key's owner did not make over this
-    /// message.
+    /// The two schemes sign different bytes, so accepting both admits no signature that the key's owner did not make over
+    /// this message.
     ///
     /// # Errors
-    /// [`VerifyError::Mismatch`] if it did not.
+    /// [`VerifyError::Mismatch`] if the signature is not by this key over `message`.
     pub fn verify_prehashed_or_raw_message(
         &self,
         message: &[u8],
@@ -422,7 +422,7 @@ pub enum IdentityError {
     /// The label is empty, too long or has control characters.
     #[error("an identity label must have 1 to 64 characters and no control characters")]
     Label,
-    /// The batch has too many messages.
+    /// A batch signing request has too many messages.
     #[error("signing batch too large: at most {max} messages are allowed")]
     Batch {
         /// Maximum batch size.
@@ -459,8 +459,8 @@ pub enum VerifyError {
     /// The signature was not made by this key over this message.
     #[error("the signature does not match the message and the public key")]
     Mismatch,
-    /// The batch exceeds the maximum size.
-    #[error("batch too large: at most 1024 signatures are allowed")]
+    /// A batch verification request has too many signatures.
+    #[error("verification batch too large: at most 1024 signatures are allowed")]
     Batch,
 }
 

@@ -10,8 +10,8 @@ use crate::answer::SignedToolCall;
 use crate::bytes::{self, HexError};
 use crate::digest::sha256_hex;
 
-/// Random value that is hashed before a question, so that an envelope cannot confirm a guess of it. The text form is
-/// 32 hex digits. The caller gets it beside the envelope, never inside.
+/// Random salt for the hash of a question (model input), so that the envelope cannot be used to confirm a guessed question.
+/// The text form is 32 hex digits. The caller gets it beside the envelope, never inside.
 #[derive(Clone, Copy, PartialEq, Eq, ToSchema)]
 #[schema(value_type = String, pattern = "^[0-9a-f]{32}$", examples("9f86d081884c7d659a2feaa0c55ad015"))]
 pub struct Salt(pub [u8; 16]);
@@ -38,7 +38,7 @@ impl Salt {
 
 bytes::serde_as_hex!(Salt, Salt::from_hex);
 
-/// Omits the value, which must stay out of logs.
+/// Omits the salt's bytes, which must stay out of logs.
 impl fmt::Debug for Salt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Salt")

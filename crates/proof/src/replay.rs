@@ -24,7 +24,7 @@ pub struct Nonce {
     pub id: EnvelopeId,
 }
 
-/// Capacity limits of a replay window.
+/// Limits on the number of nonces that are retained to detect replayed envelopes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplayWindowLimits {
     /// Maximum total number of nonces. Each takes about 200 bytes of memory.
@@ -50,7 +50,8 @@ pub enum ReplayError {
     /// The envelope is too old to be checked for replay: its nonce may already have been evicted.
     #[error("the envelope is too old to be checked for replay")]
     Closed,
-    /// The envelope predates this node's replay history: the store is a copy, or the clock was ahead.
+    /// The envelope predates this node's record of accepted nonces, which restarts if the database was copied or the clock
+    /// was ahead.
     #[error("the envelope predates this node's replay history; ask its sender for a new one")]
     BeforeHistory,
     /// The sender has reached its limit of accepted, unexpired envelopes.
@@ -60,7 +61,9 @@ pub enum ReplayError {
         max: usize,
     },
     /// The limit of accepted, unexpired envelopes from all senders is reached.
-    #[error("the replay window is full: the limit is {max} unexpired envelopes")]
+    #[error(
+        "envelope rejected: replay protection already tracks its limit of {max} unexpired envelopes"
+    )]
     Full {
         /// Maximum total number of nonces.
         max: usize,
@@ -101,7 +104,7 @@ impl ReplayWindow {
         self.expires_ms.len()
     }
 
-    /// Whether the window is empty.
+    /// Whether no nonces are retained for replay detection.
     pub fn is_empty(&self) -> bool {
         self.expires_ms.is_empty()
     }
@@ -166,8 +169,9 @@ impl ReplayWindow {
     /// Resets replay protection after a system clock that was far ahead has been corrected, so that new envelopes are
     /// accepted again.
     ///
-    /// Applies if the window is closed beyond the lifetime of any envelope, or its history starts beyond the tolerated
-    /// clock skew. Returns the timestamp up to which envelopes are now rejected as unknown.
+    /// Applies if the eviction cutoff is further in the future than any envelope can live, or the nonce history starts
+    /// further in the future than the tolerated clock skew. Returns the timestamp up to which envelopes are now rejected as
+    /// uncheckable, or `None` if nothing was reset.
     pub fn recover_from_clock_jump(&mut self, now_ms: i64) -> Option<i64> {
         let dated_max = now_ms.saturating_add(FUTURE_MS_MAX);
         let is_closed = self.closed_until_ms > now_ms.saturating_add(AHEAD_MS_MAX);

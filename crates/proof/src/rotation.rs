@@ -59,7 +59,9 @@ pub enum RotationError {
         error: VerifyError,
     },
     /// The timestamp is out of range or not in the canonical format.
-    #[error("`at` must be a timestamp such as 2026-01-31T12:00:00.000Z")]
+    #[error(
+        "invalid key rotation record: `at` must be a timestamp such as 2026-01-31T12:00:00.000Z"
+    )]
     Time,
     /// The old and the new key are identical.
     #[error("the old and the new key of the key rotation are the same")]

@@ -89,7 +89,7 @@ const CALL_BYTES_MAX: usize = 1 << 20;
 /// Maximum messages that an agent may send while handling one event.
 const OUTBOX_MAX: usize = 16;
 
-/// Minimum bytes deducted from an agent's I/O budget per request to the host, so that failed requests are not free.
+/// Minimum bytes deducted from an agent's I/O budget per request to the host, so that failed requests also use up budget.
 const REQUEST_BYTES: usize = 1024;
 
 /// WebAssembly component of an agent, compiled and ready to instantiate.
@@ -232,11 +232,11 @@ struct GuestState {
     host: Arc<dyn AgentHost>,
     now_ms: u64,
     storage_bytes: u64,
-    /// Total size of all memories and tables: a component may have several.
+    /// Total size in bytes of the instance's WebAssembly linear memories and tables; a component may have several.
     memory_bytes: u64,
 }
 
-/// Result of a host call. An outer error traps and ends the turn; an inner one is returned to the guest.
+/// Result of a host call. An outer error traps and ends the agent's invocation; an inner one is returned to the guest.
 type HostCallResult<T> = wasmtime::Result<Result<T, String>>;
 
 impl GuestState {
@@ -375,9 +375,9 @@ impl wit::web::Host for GuestState {
             matches!(url.scheme(), "http" | "https") && self.grant.hosts.contains(url.authority())
         };
         let Some(url) = url::Url::parse(&url).ok().filter(is_granted) else {
-            return Ok(
-                Err("the URL is not on one of the granted `hosts` of this agent".to_owned()),
-            );
+            return Ok(Err(
+                "the URL is not an HTTP(S) URL on one of this agent's granted `hosts`".to_owned()
+            ));
         };
         let text = self.host.fetch(url).await;
         self.charge_io_bytes(text.as_ref().map_or(0, String::len))?;

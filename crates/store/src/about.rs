@@ -63,7 +63,8 @@ pub(super) struct InodeAndBirthTime {
 }
 
 impl InodeAndBirthTime {
-    /// Identity written into backups. No real file has it, so a restored backup is always detected as a copy.
+    /// Placeholder inode and birth time written into backups. No real file has them, so a restored backup is always
+    /// detected as a copy.
     pub(super) const BACKUP: Self = Self { inode: 0, created_ns: Some(1) };
 
     pub(super) fn from_metadata(metadata: &Metadata) -> Self {
@@ -102,7 +103,7 @@ pub(super) struct StoreMetadata {
 }
 
 impl StoreMetadata {
-    /// Whether the tables have the current layout.
+    /// Whether the database tables have the current layout, which format versions 3 and 4 share.
     pub(super) fn has_current_table_layout(&self) -> bool {
         matches!(self.format, Some(3 | FORMAT_CURRENT))
     }
@@ -316,7 +317,8 @@ impl Store {
     /// Time at which the database file was found to be a copy (such as a restored backup), in Unix milliseconds; `None`
     /// if it is not a copy or [`Store::acknowledge_restored_copy`] was called.
     ///
-    /// While this is set, the node must not decide anything that the original may have decided differently.
+    /// While this is set, the node must not make decisions, such as consensus votes, that may conflict with those of the
+    /// node that uses the original database.
     pub fn database_copy_detected_ms(&self) -> Option<i64> {
         Some(self.shared.copied_ms.load(Ordering::Acquire)).filter(|copied_ms| *copied_ms != 0)
     }
@@ -341,8 +343,8 @@ impl Store {
         Ok(())
     }
 
-    /// Records that another node signed with this node's key at `at_ms` (Unix milliseconds). Signatures older than the
-    /// store are ignored.
+    /// Records that another node signed with this node's key at `at_ms` (Unix milliseconds). Signatures made before this
+    /// database file was first opened are ignored.
     pub fn record_duplicate_identity(&self, at_ms: i64) {
         if at_ms > self.shared.began_ms && self.shared.duplicate_node_ms.set(at_ms).is_ok() {
             error!(

@@ -11,7 +11,7 @@ use bizra_os::private_file::PrivateFileError;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-/// The file's name in the data directory.
+/// Name of the file, in the data directory, that tells CLI commands the running node's URL.
 const FILE_NAME: &str = "address";
 
 /// Maximum size of the address file; a URL, a process id and a digest take about 200 bytes.
@@ -101,8 +101,8 @@ pub fn remove(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(FILE_NAME));
 }
 
-/// Reads the address of `lock_holder_pid`, the process that holds the lock. Returns `None` if there is no valid file (the node
-/// may be starting) or another process wrote it.
+/// Reads the address file of the node `lock_holder_pid`, which holds the data directory lock. Returns `None` if there is no
+/// valid file (the node may be starting) or another process wrote it.
 ///
 /// # Errors
 /// When the file cannot be read, or others could have written it.

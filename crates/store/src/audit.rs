@@ -22,13 +22,13 @@ use tokio::sync::oneshot;
 
 mod files;
 
-/// Maximum records per write.
+/// Maximum number of audit records per disk write.
 const BATCH_MAX: usize = 256;
 
-/// Capacity of the writer's queue: a few batches.
+/// Maximum number of audit records that may wait for the writer thread: a few batches.
 const WAITING_MAX: usize = 1024;
 
-/// Minimum time between a failed write and reopening the files.
+/// Minimum delay after a failed write before the audit log's files are reopened.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Error from opening or appending to the audit log.
@@ -139,7 +139,7 @@ impl AuditLog {
         Self { dir: dir.to_owned(), limits, now_ms, writer: Mutex::new(None) }
     }
 
-    /// Opens the files and starts the writer thread, unless it is running. Blocks on disk I/O.
+    /// Opens the audit log's files and starts the writer thread, unless that thread is already running. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`AuditError`] if the files are inaccessible or damaged.

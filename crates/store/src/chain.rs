@@ -9,8 +9,8 @@ use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 
 const STATE: &str = "state";
 const WAL: &str = "wal/";
-/// Size in bytes after which no more blocks are added to a page of results. Holds a few dozen typical blocks, which
-/// verify within milliseconds.
+/// Size in bytes at which a page of consensus blocks read from the database is full. A page holds a few dozen typical
+/// blocks, which take milliseconds to verify.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// Stored consensus state of the federation, excluding blocks and the write-ahead log.
@@ -50,7 +50,7 @@ impl KeyValueWriteBatch {
         self.put(KeyValueTable::Chain, format!("{WAL}{existing_count:020}"), &entries);
     }
 
-    /// Empties the write-ahead log.
+    /// Adds the removal of all consensus write-ahead log entries to the batch.
     pub fn clear_consensus_wal(&mut self) {
         self.remove_prefix(KeyValueTable::Chain, WAL);
     }
@@ -73,7 +73,7 @@ impl Store {
         Ok(self.rows_with_prefix::<Vec<WalEntry>>(KeyValueTable::Chain, WAL)?.concat())
     }
 
-    /// Reads about 64 KiB of blocks, starting at height `first_height`. Blocks on disk I/O.
+    /// Reads about 64 KiB of decided consensus blocks, starting at height `first_height`. Does blocking disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].

@@ -26,7 +26,7 @@ const OBSOLETE: &str = "pattern_observations";
 /// peers like the same machine, and would run the agents twice.
 const NOT_BACKED_UP: &[&str] = &["federation", "chain", "agents", "agent_code"];
 
-/// Copies tables from one read snapshot.
+/// Copies database tables from one read snapshot into a new database.
 pub(super) struct TableCopier<'a> {
     read: &'a ReadTransaction,
     pub(super) write: &'a WriteTransaction,

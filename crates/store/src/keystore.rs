@@ -230,8 +230,7 @@ impl Keystore {
         Ok(identities)
     }
 
-    /// Checks that an empty keystore never held identities. If it did, initializing it would change the node's
-    /// identity.
+    /// Checks that an empty keystore never held identities. If it did, generating a new one would change the node id.
     fn ensure_never_had_identities(&self) -> Result<(), KeystoreError> {
         let active = self.dir.join(ACTIVE);
         let was_there = active.exists() || !self.cache.load().is_empty();

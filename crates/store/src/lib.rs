@@ -110,7 +110,7 @@ const BATCH_MAX: usize = 256;
 /// Maximum bytes of envelopes and proposals per transaction, unless a single one is larger.
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Capacity of the writer's queue: a few batches.
+/// Maximum operations queued for the database writer thread: a few transactions' worth.
 const WAITING_MAX: usize = 1024;
 
 /// Page cache size. redb's default is 1 GiB.
@@ -141,13 +141,13 @@ pub enum StoreError {
         "store is read-only because a write failed: {0}; it recovers once the disk accepts writes"
     )]
     ReadOnly(String),
-    /// The file was moved, removed or modified externally; writes are rejected because they would be lost.
+    /// The database file was moved, removed or modified externally; writes are rejected because they would be lost.
     #[error("store is read-only: {0}")]
     ModifiedExternally(&'static str),
     /// The writer's queue is full.
     #[error("store is busy: {WAITING_MAX} operations are already queued")]
     Busy,
-    /// Free disk space is below the minimum, so the log may not grow.
+    /// Free disk space is below the required minimum, so new envelopes, proposals, patterns and preferences are rejected.
     #[error(
         "low disk space: {free} bytes are free, {free_min} are required to store envelopes, proposals, \
          patterns and preferences"
@@ -171,7 +171,7 @@ pub enum StoreError {
 pub enum AppendOutcome {
     /// The envelope was appended.
     New,
-    /// The id is already logged. Holds the existing, unchanged envelope, or `None` if only its metadata is stored.
+    /// An envelope with this id is already stored. Holds that envelope, unchanged, or `None` if only its metadata is stored.
     Existing(Option<Vec<u8>>),
 }
 
@@ -200,7 +200,7 @@ pub struct StoredReplayWindow {
 
 /// Storage backend: files on disk, or a test double.
 struct StoreIoBackend {
-    /// Opens the database, at startup and after an error. `true` runs a full integrity check.
+    /// Opens the database, at startup and after an error. An argument of `true` requests a full integrity check.
     open: Box<dyn Fn(bool) -> Result<Database, String> + Send>,
     read_wal: Box<dyn Fn() -> io::Result<Vec<u8>> + Send>,
     write_wal: Box<WalWriteFn>,
@@ -209,7 +209,7 @@ struct StoreIoBackend {
     /// Free disk space in bytes; `None` if unknown, which does not block writes.
     free_bytes: Box<dyn Fn() -> Option<u64> + Send>,
     free_bytes_min: u64,
-    /// Reads the file's state, to detect external changes.
+    /// Reads the database file's fingerprint, to detect changes by other programs.
     file: Box<dyn Fn() -> io::Result<DatabaseFileFingerprint> + Send>,
     /// The wall clock, in milliseconds since the Unix epoch.
     now_ms: Box<dyn Fn() -> i64 + Send>,
@@ -321,7 +321,7 @@ fn probe_disk_write(dir: &Path) -> io::Result<()> {
 /// State shared between the store and its writer.
 #[derive(Debug, Default)]
 struct SharedStoreState {
-    /// Time at which this file was first opened, as a new store or as a copy, in Unix milliseconds.
+    /// Time at which the database file was first opened, whether newly created or copied, in Unix milliseconds.
     began_ms: i64,
     /// Time at which the database file was detected to be a copy or restored backup, in Unix milliseconds; otherwise 0.
     copied_ms: AtomicI64,
@@ -369,7 +369,7 @@ impl SharedStoreState {
     }
 }
 
-/// The writer and its queue. Locked by the one thread that writes; `None` once the store is closed.
+/// Database writer and its job queue. Locked by the one thread that writes; `None` once the store is closed.
 type LockedWriterAndQueue = Mutex<Option<(StoreWriter, Receiver<WriteJob>)>>;
 
 /// Embedded database of a node (redb) with a single writer thread. Opened once and shared by all callers.
@@ -379,7 +379,7 @@ pub struct Store {
     writer: Arc<LockedWriterAndQueue>,
     /// Number of operations queued or being written.
     waiting: Arc<AtomicU64>,
-    /// Locks for appending to conversations, which share them by hash.
+    /// Striped locks that serialize appends to a conversation; the hash of the conversation id selects the lock.
     conversation_locks: [tokio::sync::Mutex<()>; 32],
 }
 
@@ -487,7 +487,7 @@ impl Store {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Sets the log's retention limits by age and size. Only the first call takes effect.
+    /// Sets the envelope log's retention limits by age and size. Only the first call takes effect.
     pub fn set_retention(&self, retention: EnvelopeRetentionPolicy) {
         let _ = self.shared.retention.set(retention);
     }
@@ -611,7 +611,7 @@ impl Store {
         self.read(|read| log::find_owner_account(read, id))
     }
 
-    /// Looks up the salt of a logged answer; `None` once its envelope is removed. Blocks on disk I/O.
+    /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -646,8 +646,8 @@ impl Store {
         Ok(turns)
     }
 
-    /// Waits until no other caller is appending a turn to this conversation. The lock is here, and not in an actor,
-    /// because a durable write outlives the incarnation that began it.
+    /// Waits until no other caller is appending a turn to this conversation, and returns the lock guard. The store owns the
+    /// lock, not an actor, because a write can still be in progress after the actor that began it has restarted.
     pub async fn lock_conversation(&self, conversation: &str) -> tokio::sync::MutexGuard<'_, ()> {
         let hash = blake3::hash(conversation.as_bytes()).as_bytes()[0];
         self.conversation_locks[usize::from(hash) % self.conversation_locks.len()].lock().await
@@ -740,8 +740,8 @@ impl Store {
         self.read(read)
     }
 
-    /// Drains the queue and releases the file, even if other references to the store remain. Blocks on disk I/O.
-    /// Concurrent reads fail with [`StoreError::Closed`].
+    /// Finishes the queued writes and closes the database file, even if other references to the store remain. Blocks on
+    /// disk I/O. Concurrent reads fail with [`StoreError::Closed`].
     pub fn close(&self) {
         self.stop_writing();
         let db = self.shared.db.write().unwrap_or_else(PoisonError::into_inner).take();
@@ -755,7 +755,7 @@ impl Store {
         }
     }
 
-    /// Drains the queue and rejects further writes; reads keep working. Blocks on disk I/O.
+    /// Finishes the queued writes and rejects further ones; reads keep working. Blocks on disk I/O.
     pub fn stop_writing(&self) {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
         // Drain on this thread, since the actor may have stopped its own. After a panic, dropping the queue wakes

@@ -44,7 +44,7 @@ const OWNERS: TableDefinition<'_, u64, &str> = TableDefinition::new("envelope_ow
 
 /// Table from an answer's sequence number to the salt of its `prompt_hash`. A row lives as long as its envelope.
 const SALTS: TableDefinition<'_, u64, &[u8; 16]> = TableDefinition::new("envelope_salts");
-/// Table from conversation id and turn number to envelope id. Like the heads, its rows are never removed.
+/// Table from conversation id and turn number to envelope id. As with envelope metadata, rows are never removed.
 const TURNS: TableDefinition<'_, (&str, u64), &[u8; 16]> =
     TableDefinition::new("conversation_turns");
 
@@ -279,7 +279,7 @@ pub(super) fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8
     Ok(Some(json))
 }
 
-/// Returns the log time of the newest entry, in Unix milliseconds.
+/// Returns the time at which the newest envelope was appended to the envelope log, in Unix milliseconds.
 pub(super) fn newest_logged_ms(db: &Database) -> Result<Option<i64>, redb::Error> {
     let Some(entries) = missing_table_as_none(db.begin_read()?.open_table(ENVELOPES))? else {
         return Ok(None);

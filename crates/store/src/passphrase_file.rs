@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 /// Error from reading a passphrase file.
 #[derive(Debug, thiserror::Error)]
 pub enum PassphraseFileError {
-    /// The file cannot be read, or others can read it too.
+    /// The passphrase file cannot be read, or other users can read it too.
     #[error(transparent)]
     File(#[from] PrivateFileError),
     /// The content is not a valid passphrase.

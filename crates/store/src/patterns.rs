@@ -48,7 +48,7 @@ pub struct PatternTablesStatus {
 pub enum PatternWriteOutcome {
     /// The batch is durable.
     Done,
-    /// The batch was not written, because it does not directly follow the stored revision, whose number is given.
+    /// The batch was not written, because its revision number does not directly follow the stored one. Holds the stored number.
     Conflict(u64),
 }
 

@@ -31,7 +31,8 @@ const COUNTS: TableDefinition<'_, SourceNodeIdKey, u64> =
     TableDefinition::new("proposal_source_counts");
 /// Table from the id of each pattern with a committed proposal to the height (number) of its latest decision.
 const PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
-/// Table of two counters: the height (number) of the latest local decision, and the latest proposal sequence number.
+/// Table of two counters: the height (number) of the latest proposal decision that this node made alone, without a
+/// federation, and the latest proposal sequence number.
 const CHAIN: TableDefinition<'_, &str, u64> = TableDefinition::new("decision_chain");
 const HEIGHT: &str = "height";
 const NUMBER: &str = "number";
@@ -43,7 +44,8 @@ pub enum SaveProposalOutcome {
     New,
     /// The proposal was already stored; holds the existing record.
     Existing(Box<RecordedProposal>),
-    /// Not stored, because the decision's height does not directly follow the latest stored height, which this holds.
+    /// The proposal was not stored, because its decision's height (number) does not directly follow the latest stored
+    /// height. Holds the stored height.
     Conflict(u64),
 }
 

@@ -16,7 +16,7 @@ pub enum KeyValueTable {
     Agents,
     /// WebAssembly components of agents.
     AgentCode,
-    /// This node's consensus state. Excluded from backups, as is the membership.
+    /// This node's consensus state. Excluded from backups, like the federation membership state.
     Chain,
     /// Blocks decided by the federation's consensus.
     Blocks,

@@ -30,18 +30,18 @@ pub(super) const FILE: &str = "node.wal";
 /// which appends wait.
 pub(super) const RECORDS_MAX: usize = 512;
 
-/// Maximum file size in bytes.
+/// Maximum size of the write-ahead log file in bytes.
 pub(super) const BYTES_MAX: usize = 1 << 20;
 
 /// End marker of the write-ahead log: an all-zero length and checksum, which no real record has.
 pub(super) const END: [u8; 36] = [0; 36];
 
-/// Creates the file in `data_dir` (mode 0600) if it is missing.
+/// Creates the write-ahead log file in `data_dir` (mode 0600) if it is missing.
 pub(super) fn create_file_if_missing(data_dir: &Path) -> io::Result<()> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(data_dir.join(FILE)).map(drop)
 }
 
-/// Reads the whole file; a missing file reads as empty.
+/// Reads the whole write-ahead log file; a missing file reads as empty.
 pub(super) fn read_wal_file(data_dir: &Path) -> io::Result<Vec<u8>> {
     match fs::read(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -72,7 +72,7 @@ pub(super) fn write_and_sync_at(data_dir: &Path, offset: u64, bytes: &[u8]) -> i
 /// Write-ahead log record: one envelope with its metadata, transparency log entry and usage charge.
 #[derive(Debug)]
 pub(super) struct WalRecord {
-    /// Sequence number in the log.
+    /// Sequence number of the envelope in the envelope log.
     pub(super) number: u64,
     pub(super) head: EnvelopeSummary,
     pub(super) entry: Hash,

@@ -147,7 +147,7 @@ pub(super) struct StoreWriter {
     medium: StoreIoBackend,
     /// Reason for rejecting writes: a write failed, or the file was changed externally.
     broken: Option<StoreError>,
-    /// File header after the last transaction; `None` after a failed one.
+    /// Header of the database file after the last transaction; `None` if that transaction failed.
     header: Option<[u8; HEADER_BYTES]>,
     /// Offset of the next write-ahead log record.
     wal_bytes: usize,
@@ -485,7 +485,7 @@ impl StoreWriter {
         now_ms
     }
 
-    /// Checks that the file was not moved or modified externally.
+    /// Checks that the database file was not moved or modified by another program.
     fn check_file_unchanged(&self) -> Result<(), StoreError> {
         // An unreadable header counts as an external modification.
         let Ok(file) = (self.medium.file)() else {

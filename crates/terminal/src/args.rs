@@ -20,7 +20,8 @@ BIZRA_SUPERVISOR__MAX_RESTARTS=10. Flags override variables, which override the 
 
 Exit codes: 0 clean shutdown, 1 failure, 2 invalid usage or configuration.";
 
-/// First argument with which the CLI runs `bizra-api` to read the question from a request body.
+/// Subcommand that the CLI passes to `bizra-api` to extract the question (the model's input) from an API request body on
+/// standard input, instead of starting a node.
 pub const PARSE_REQUEST_ARGUMENT: &str = "parse-request";
 
 /// Runs a self-hosted AI node that answers prompts and signs a verifiable record of each answer.

@@ -39,7 +39,7 @@ pub enum CliError {
     NotRunning(PathBuf),
     /// The node's TLS certificate is not trusted.
     #[error(
-        "the certificate of {url} is not trusted: {reason}; if it is the right one, pass it or its \
+        "the certificate of {url} is not trusted: {reason}; if you trust this certificate, pass it or its \
          issuing CA with --ca FILE"
     )]
     Untrusted {
@@ -71,7 +71,9 @@ pub enum CliError {
         reason: String,
     },
     /// The API token does not exist.
-    #[error("{0}; the node creates the API token when it first starts, see --data-dir")]
+    #[error(
+        "{0}; the node creates the API token when it first starts; select its directory with --data-dir"
+    )]
     NoToken(TokenError),
     /// The API token cannot be read, or its file is insecure.
     #[error("cannot load the API token: {0}")]
@@ -86,7 +88,7 @@ pub enum CliError {
     #[error(transparent)]
     Lock(#[from] LockError),
     /// The data directory is locked, but no node is reachable at the URL.
-    #[error("{lock}; no node is reachable at {url}, so pass its address with --url")]
+    #[error("{lock}; no node is reachable at {url}, so pass the node's address with --url")]
     LockedAndUnreachable {
         /// Lock error, which names the holder.
         lock: LockError,

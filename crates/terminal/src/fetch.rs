@@ -301,7 +301,7 @@ pub struct ProgressDisplay {
 }
 
 impl ProgressDisplay {
-    /// Labels the display with `name`. With `is_quiet`, progress goes to the log.
+    /// Creates a download progress display labelled `name`. With `is_quiet`, progress goes to the log.
     pub fn new(name: &str, is_quiet: bool) -> Self {
         let name: String = name.chars().filter(|c| !c.is_control()).take(60).collect();
         // Hidden until there is something to show.

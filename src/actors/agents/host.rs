@@ -31,8 +31,8 @@ fn into_host_future<'a, T>(
 }
 
 impl AgentHostFunctions {
-    /// Returns the account to charge. A visiting agent is charged to its home node, so that member's quotas apply to
-    /// it.
+    /// Returns the account to charge for an agent's inference. An agent visiting from another node is charged to its home
+    /// node, so that the quotas for that node apply.
     fn billed_client(&self) -> Option<ClientIdentity> {
         match &self.record.home {
             Some(home) => {

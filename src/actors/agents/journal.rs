@@ -16,7 +16,7 @@ use super::sandboxes::SandboxedComponent;
 use super::{TICK, unavailable_error};
 use crate::actor::{output_or_panic, run_blocking};
 
-/// Capacity of the reply broadcast channel: one slot for each possible waiting sender.
+/// Capacity of the channel that broadcasts agents' replies: one entry for each caller that can be waiting for a reply.
 const REPLIES_MAX: usize = 512;
 
 #[derive(Debug)]

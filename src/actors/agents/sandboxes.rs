@@ -17,8 +17,8 @@ use crate::actor::{ChildProcesses, output_or_panic, run_blocking};
 use crate::adapters::sandbox::{Sandbox, SandboxBinaryLocator};
 use crate::messages::supervisor::{ActorFailure, ActorInfo, ActorState, FAILURES_MAX};
 
-/// Idle timeout of a sandbox process that no local agent needs. It is not stopped at once, because an agent with that
-/// code may be migrating here.
+/// Idle timeout of a sandbox process whose WebAssembly component no agent on this node uses. The process is not stopped at
+/// once, because an agent that uses the component may be migrating here.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// WebAssembly component, compiled in its sandbox process.

@@ -68,7 +68,7 @@ impl AgentRuntime {
                 .await?
                 .map(Option::unwrap_or_default))
         };
-        let late = |_| Ok(Err("the tool did not answer within agents.turn_seconds".to_owned()));
+        let late = |_| Ok(Err("the tool call timed out (limit: agents.turn_seconds)".to_owned()));
         let output = timeout(self.turn_timeout(), call).await.unwrap_or_else(late)?;
         let (is_error, text) = (output.is_err(), output.unwrap_or_else(|reason| reason));
         // As with prompts, only a hash of the arguments is stored.

@@ -26,7 +26,7 @@ struct AgentSupervisionStatus {
     waiting: usize,
     turns: HandledMessageTotals,
     failures: Vec<ActorFailure>,
-    /// Cancellation token of the latest turn; cancelled once that turn ends.
+    /// Cancellation token of the agent's latest invocation (turn); cancelled once that invocation ends.
     turn: Option<CancellationToken>,
 }
 
@@ -69,8 +69,8 @@ impl ActiveAgentStatuses {
         }
     }
 
-    /// Runs a turn and records its outcome. Returns `None` if an injected fault cancelled it. `failure` extracts the
-    /// error message from the outcome, if any.
+    /// Runs one invocation (`turn`) of the agent `id` and records its outcome. Returns `None` if an injected fault
+    /// cancelled it. `failure` extracts the error message from the outcome, if any.
     pub(super) async fn supervise_turn<T>(
         &self,
         id: &str,

@@ -58,7 +58,7 @@ enum MigrationResponse {
     NeedCode,
     Ready,
     Refused(String),
-    /// Commit decision, with the receipt signature if the destination accepted the agent.
+    /// Destination's final decision on the migration: its signature acknowledging the agent, or `None` if it did not accept it.
     Decided(Option<String>),
     /// Confirms a kill request: the agent no longer runs on the destination node.
     Gone,
@@ -82,7 +82,7 @@ impl AgentRuntime {
         }
     }
 
-    /// Runs `work` until the network is closed or replaced. Work that outlived the network would keep its port bound.
+    /// Runs `work` until the peer-to-peer network is closed or replaced. Work that outlived it would keep its listen port bound.
     async fn run_until_network_changes<T>(
         &self,
         network: Option<&P2pNetwork>,
@@ -222,7 +222,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Offers the agent, sends its code on request, and returns once the destination is ready to commit.
+    /// Offers a migrating agent to the destination node, sends the agent's WebAssembly component on request, and returns
+    /// once the destination is ready to commit the migration.
     async fn offer_migration(
         &self,
         record: &AgentRecord,
@@ -406,7 +407,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Checks that the agent can run here. Compiles its code only after admission has passed.
+    /// Checks that an agent migrating from `source` can run on this node. Compiles its code only after the admission checks
+    /// pass.
     async fn prepare_inbound_migration(
         &self,
         source: &SignedPeerRecord,

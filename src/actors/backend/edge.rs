@@ -266,7 +266,8 @@ impl ModelCache {
         Ok(generated)
     }
 
-    /// Checks an answer against the model that has `model_digest`, in a temporary engine process.
+    /// Tests whether another member's answer came from the model with digest `model_digest`, by running that model in a
+    /// temporary engine process.
     async fn spot_check_claimed_answer(
         self: &Arc<Self>,
         request: &InferenceRequest,
@@ -282,7 +283,7 @@ impl ModelCache {
             .memory_available()
             .is_some_and(|free| free / 2 < header.weights_bytes)
         {
-            return Err("too little memory is free for a second copy of the model".to_owned());
+            return Err("not enough free memory to load the model for a spot check".to_owned());
         }
         let mut checker = AnswerChecker::new(source, header, server.as_deref().cloned());
         Box::pin(checker.check(request, answer, Timestamp::now())).await
@@ -389,8 +390,8 @@ fn supports_tools(scanned_model: &ScannedModel) -> bool {
     scanned_model.header.as_ref().is_ok_and(|peek| peek.knows_tools)
 }
 
-/// Retry limit for a request whose engine keeps crashing before anything is streamed. Each crash adds 2 points before
-/// the first token and 1 point after it; retries stop at this total.
+/// Crash score at which a request that has streamed nothing is no longer retried. An engine crash adds 2 to the score if it
+/// occurs before the request's first token, and 1 otherwise.
 const CRASH_SCORE_MAX: u32 = 4;
 
 /// Timeout for an engine to exit after it was killed or cut off its answer. It has to free gigabytes of memory,

@@ -19,7 +19,8 @@ use tokio::time::timeout_at;
 use crate::actors::backend::{AnswerInterruption, BackendAnswer};
 use crate::messages::addr::Deadline;
 
-/// Maximum preemptions of one answer by a full KV cache. Each is followed by a larger reservation, so few occur.
+/// Maximum number of times that one answer is resumed after a full KV cache interrupted it. Each resumption reserves more
+/// KV cache, so few are needed.
 const PREEMPTIONS_MAX: u32 = 64;
 
 /// Number of consecutive identical tokens after which Ollama ends a stream without a final frame.
@@ -93,7 +94,7 @@ impl<'r> PartialAnswer<'r> {
         self.time_to_first_token.is_some()
     }
 
-    /// Counts a preemption and returns whether the answer may be resumed.
+    /// Counts an interruption of the answer by a full KV cache, and returns whether the answer may still be resumed.
     pub(super) fn record_preemption_and_check_limit(&mut self) -> bool {
         self.preemptions += 1;
         self.preemptions <= PREEMPTIONS_MAX

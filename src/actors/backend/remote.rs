@@ -691,7 +691,7 @@ impl Actor for RemoteBackend {
                 }),
             // A remote server's weights are not accessible, so its answers cannot be checked.
             BackendMsg::Check { reply, .. } => {
-                reply.send(Err("a model server cannot check answers".to_owned()))
+                reply.send(Err("spot checks cannot run on a model server".to_owned()))
             }
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let (name, give_up) = (self.name().to_owned(), context.deadline());

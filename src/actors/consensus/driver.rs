@@ -59,7 +59,7 @@ struct PendingTransactionSubmission {
 
 pub(super) struct ConsensusDriver {
     actor: ConsensusActor,
-    /// Held by every pending write of this incarnation, so that the next incarnation waits for them.
+    /// Lock guard shared by the driver's pending disk writes, so that after an actor restart the new driver waits for them.
     writer_lock: Arc<OwnedMutexGuard<()>>,
     began: Instant,
     /// Latest membership view, without its network handle.
@@ -81,7 +81,7 @@ pub(super) struct ConsensusDriver {
 }
 
 impl ConsensusDriver {
-    /// Runs the driver. Returns only on a storage error.
+    /// Runs the consensus driver's event loop. Returns only on a storage error.
     pub(super) async fn run(
         actor: ConsensusActor,
         mut command_receiver: mpsc::Receiver<ConsensusDriverCommand>,
@@ -479,8 +479,8 @@ impl ConsensusDriver {
     }
 }
 
-/// Returns the name of the double-signing guard file, which holds the last ballot. It is outside the store, so that it
-/// survives restoring an older store.
+/// Returns the name of the file that records this validator's last vote, to prevent double signing. The file is outside the
+/// database, so that restoring an older database does not roll it back.
 fn last_vote_file_name(federation: Digest) -> String {
     format!("last-vote-{:.16}.json", federation.to_hex())
 }

@@ -79,7 +79,8 @@ impl GossipService {
         }
     }
 
-    /// Checks an answer against the local copy of its model. Returns `None` if that gives no evidence.
+    /// Tests whether a member's answer came from the model that it names, using this node's copy of that model. Returns
+    /// `None` if the test fails to run or is inconclusive.
     async fn run_spot_check(
         &self,
         peer_answer: &PeerAnswerToSpotCheck,
@@ -182,7 +183,7 @@ impl GossipService {
         self.publish_event(FederationEvent::BadAnswer { node_id, reason });
     }
 
-    /// Resets a member's reputation and check record. It receives requests again after its next successful probe.
+    /// Resets a member's reputation and spot check history. The member receives requests again after its next successful probe.
     pub(super) async fn reset_reputation(
         &self,
         member_id: NodeId,

@@ -141,7 +141,7 @@ pub(super) struct MemberProbeStatus {
     pub(super) next_probe_at: Option<Instant>,
     pub(super) is_probing: bool,
     pub(super) bad_answers: u64,
-    /// Reputation from 0 to 1. If it is too low, `distrust` says why the member receives no requests.
+    /// Member's reputation score from 0 to 1. If the score is too low, `distrust` says why the member receives no requests.
     pub(super) trust: Option<f64>,
     pub(super) distrust: Option<String>,
 }
@@ -152,7 +152,7 @@ pub(super) struct GossipService {
     pub(super) actor: GossipActor,
     /// In-memory copy of the persisted state, locked during updates.
     persisted: Mutex<PersistedFederation>,
-    /// Lock held from opening the network for an invitation or a join until that change is persisted.
+    /// Lock held from opening the peer-to-peer network, to invite or to join, until the invitation or membership is persisted.
     opening: Mutex<()>,
     /// Held while this node countersigns a member's usage receipt.
     pub(super) receipt_lock: Mutex<()>,
@@ -281,7 +281,7 @@ impl GossipService {
         }
     }
 
-    /// Returns the network, opening it if needed.
+    /// Returns the peer-to-peer network handle, starting the network if needed.
     async fn open_network(&self) -> Result<P2pNetwork, P2pError> {
         let mut kept = self.persisted.lock().await;
         if let Some(network) = self.network.borrow().clone() {
@@ -367,7 +367,7 @@ impl GossipService {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Clears all peer slots, so that the router uses no members.
+    /// Removes every federation member from the inference router's backends, so that no request is routed to a member.
     pub(super) fn clear_peer_routing_entries(&self) {
         self.actor.peer_slots.iter().for_each(|place| place.set_current_peer(None));
         self.actor
@@ -662,7 +662,7 @@ impl GossipService {
         Ok(Peer { is_blocked, ..peer })
     }
 
-    /// Sets this node's display name. The next round signs a new member card.
+    /// Sets this node's display name. The next gossip round signs a new member card (peer record) with that name.
     pub(super) async fn set_display_name(&self, name: String) -> Result<(), FederationError> {
         if !is_valid_identity_label(&name) {
             return Err(FederationError::Name);

@@ -67,7 +67,7 @@ pub(super) struct AttemptLog {
     pub(super) backend: usize,
     /// Usage ledger account of the machine that hosts the last backend tried.
     pub(super) machine: String,
-    /// Seed for a sampled answer whose client gave none. It is the same for every attempt, so that one can be replayed.
+    /// Sampling seed to use if the client gave none. The same for every attempt, so that the answer can be reproduced.
     pub(super) default_seed: Option<u64>,
     /// Start of the call that produced the first chunk, and the time to that chunk.
     first_chunk: Option<(Instant, Duration)>,
@@ -240,9 +240,9 @@ impl<'r> FailoverRunner<'r> {
         }
     }
 
-    /// Returns the backends that may continue the stream: those in its plan, plus members that have rejoined or joined
-    /// since. Members are added only if the plan already had one, so that an interruption never sends a local prompt to
-    /// another node.
+    /// Returns the backends that may continue an interrupted stream: those in its route plan, plus members that have joined
+    /// or rejoined since. Members are added only if the plan already included a member, so that an interruption never sends
+    /// a prompt meant for this node to another node.
     async fn continuation_candidates(&self, steps: &[RouteStep], deadline: Deadline) -> Vec<usize> {
         let is_member = |index: &usize| self.pool.backends()[*index].tier == Tier::Pool;
         let mut candidates: Vec<usize> = backend_indices(steps).collect();
@@ -424,8 +424,8 @@ impl<'r> FailoverRunner<'r> {
         }
     }
 
-    /// Calls a backend, retrying under the same permit while its actor or engine restarts, so that a stream does not
-    /// queue twice. Dropping the future cancels the work.
+    /// Calls a backend, and retries while its actor or engine restarts. Keeps the concurrency permit meanwhile, so that the
+    /// request does not queue twice. Dropping the future cancels the work.
     async fn call_backend(
         &mut self,
         index: usize,

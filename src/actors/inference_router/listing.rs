@@ -16,12 +16,12 @@ use crate::messages::addr::{CallError, Deadline};
 /// much more.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum age of a cached list, so that a busy node does not query every backend for every request. A model removed in
-/// the meantime is detected when it is used.
+/// Maximum age of a backend's cached model list, so that a busy node does not query every backend for every request. A
+/// model removed in the meantime is detected when it is used.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum age of a cached list for requests that name no model. The demo model may still answer for this long after a
-/// model server has started.
+/// Maximum age of a backend's cached model list, for requests that name no model. The demo model may still answer for this
+/// long after a model server has started.
 const DEFAULT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Cached model lists of all backends. Cheap to clone.

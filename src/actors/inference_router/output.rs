@@ -10,7 +10,8 @@ use bizra_gates::harm::{self, HarmCategory};
 use bizra_gates::ihsan::contract::OutputConstraint;
 use bizra_gates::ihsan::{ResourceUsageAndLimit, ResponseUsageMetric};
 
-/// Maximum number of distinct secrets in an answer that are looked up in its conversation. The rest count as new.
+/// Maximum number of distinct secrets in an answer that are looked up in its conversation. Further secrets are treated as
+/// absent from the conversation, and so as possible leaks.
 const SECRETS_MAX: usize = 1024;
 
 /// Generated answer with the context that the output gates need.

@@ -40,8 +40,8 @@ use crate::messages::addr::Deadline;
 
 /// Number of consecutive polls that must find a peer missing before its in-progress answer is abandoned.
 ///
-/// A peer that is merely busy is missing from its router slot for fewer. Connection close is no signal: yamux 0.14
-/// wakes no reader when this side closes.
+/// A peer that is merely busy drops out of the router's backends for fewer polls than this. Polling is needed because
+/// yamux 0.14 does not wake a stream's reader when this node closes the connection.
 const VACANT_POLLS_MAX: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -54,7 +54,7 @@ pub(super) struct PeerInferenceTimeouts {
     pub(super) heartbeats_missed_max: Option<u32>,
 }
 
-/// Timeout for gossip to deliver the new signing key of a member that just changed it.
+/// Maximum time to wait for gossip to deliver the new public key of a member that just changed its signing key.
 const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(8);
 const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -414,11 +414,11 @@ impl PeerAnswerAccumulator {
 /// The parts of an answer that a member sent before its envelope.
 #[derive(Clone, Default)]
 struct StreamedPeerAnswerContent {
-    /// The text, if the caller was shown it.
+    /// Answer text that the member streamed, if it was forwarded to the caller.
     text: Option<String>,
     thoughts_hash: Option<String>,
     vectors_hash: Option<String>,
-    /// Earlier versions send neither this nor their reasoning.
+    /// Model and engine that the member announced. Members on earlier versions send neither these nor the model's reasoning.
     producer: Option<ModelAndEngineId>,
 }
 
@@ -457,7 +457,7 @@ fn verify_answer(
         (&it.model_digest, &streamed.thoughts_hash)
             != (&payload.model_digest, &payload.thoughts_hash)
     }) {
-        return Err("the signed model or reasoning differs from what was streamed".to_owned());
+        return Err("the peer's envelope differs from the streamed model or reasoning".to_owned());
     }
     let salted = |digest: &String| {
         if payload.is_salted() { request.salted_digest(digest) } else { digest.clone() }
@@ -466,7 +466,7 @@ fn verify_answer(
         return Err("the embeddings received differ from those signed in the envelope".to_owned());
     }
     if streamed.text.is_some() && payload.text != streamed.text {
-        return Err("the signed text differs from what was streamed".to_owned());
+        return Err("the text in the peer's envelope differs from the streamed text".to_owned());
     }
     Ok((verified, payload, bytes))
 }

@@ -16,7 +16,7 @@ use crate::actors::inference_router::{
 };
 use crate::messages::addr::Deadline;
 
-/// Advice for a request that failed locally although another federation member (the pool tier) could have served it.
+/// Error hint for a request that failed without being sent to a federation member (pool tier) that could have served it.
 const POOL_NOT_USED_ADVICE: &str = "The prompt was not sent to other machines; request the pool tier, or set inference.pool.overflow";
 
 /// Backends to try for an inference request, in order.
@@ -61,7 +61,7 @@ impl RoutePlan {
 
 impl RouterService {
     /// Plans which backends to try for a request, and resolves the requested model name to the name that the backends
-    /// list. `round_robin_counter` is the round-robin counter for equally ranked backends.
+    /// list. `round_robin_counter` rotates the order of equally ranked backends.
     pub(super) async fn build_route_plan(
         &self,
         request: &mut InferenceRequest,
@@ -152,8 +152,8 @@ impl RouterService {
     }
 
     /// Selects the model for an embedding, rerank or infill request that names none: the first capable one, lowest tier
-    /// first. Load is ignored, since vectors of different models are not comparable. A pool model is chosen only if a
-    /// prompt would also go to the pool.
+    /// first. Load is ignored, since vectors of different models are not comparable. A pool-tier model is chosen only if
+    /// text generation would also be allowed to use that tier.
     pub(super) async fn default_model(
         &self,
         request: &InferenceRequest,
@@ -270,7 +270,7 @@ impl RouterService {
         })
     }
 
-    /// Finds the model called `name`, preferring this node's own backends, then pool models with an owner-configured
+    /// Finds the model called `name`, preferring this node's own backends, then pool-tier models with an owner-configured
     /// alias.
     ///
     /// The order keeps a federation member from attracting prompts by listing the same name.
@@ -351,7 +351,7 @@ impl RouterService {
     }
 
     /// Returns the route plan for a request of the node's owner that names no model or tier, and the indices of the
-    /// healthy backends in it.
+    /// plan's healthy backends.
     async fn healthy_backends(
         &self,
         deadline: Deadline,

@@ -32,8 +32,8 @@ use crate::metrics::{GenerationStats, InferenceMeter, Metrics, RoutingMeter};
 /// Interval at which a queued request is sent its queue position.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Admission and health state of all backends, shared by one incarnation's requests. Cheap to clone. Uses a lock to
-/// avoid the task switch of a message.
+/// Admission and health state of all backends, shared by all requests until the router actor restarts. Cheap to clone.
+/// Uses a lock, since an actor message would cost a task switch.
 #[derive(Clone, Debug)]
 pub(super) struct BackendPool(Arc<BackendPoolInner>);
 
@@ -49,7 +49,8 @@ struct BackendPoolInner {
     state: Mutex<BackendPoolMutableState>,
 }
 
-/// Mutable state of the pool. Each operation leaves it consistent, so lock poisoning can be ignored.
+/// Queues, circuit breakers and retry budget of all backends. Each operation leaves it consistent, so lock poisoning can
+/// be ignored.
 #[derive(Debug)]
 struct BackendPoolMutableState {
     backends: Vec<BackendQueueState>,
@@ -76,7 +77,7 @@ struct BackendQueueState {
 /// Signal that wakes a queued request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum QueueAdmissionResult {
-    /// The request may start.
+    /// The queued request may now be sent to the backend.
     Admitted,
     /// The request was dropped from the queue in favor of a client that has had less of its fair share.
     Displaced,
@@ -95,7 +96,7 @@ pub(super) enum BreakerSelector<'m> {
 /// Reason why a backend did not admit a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AdmissionRejection {
-    /// The circuit breaker stays open for this long.
+    /// The backend's circuit breaker is open. Holds the time until it lets a request through again.
     Open(Duration),
     /// Load shedding: the queue is full or too slow for the deadline. Holds the estimated wait, if known.
     Shed(Option<Duration>),
@@ -174,7 +175,7 @@ impl BackendPool {
         self.0.backends[index].addr.name()
     }
 
-    /// Counts a request, which adds to the retry budget, and returns its sequence number.
+    /// Credits the retry budget for one new request, and returns the request's sequence number.
     pub(super) fn count_request_for_retry_budget(&self) -> usize {
         let mut known = self.state();
         known.retries.deposit();
@@ -182,7 +183,8 @@ impl BackendPool {
         known.requests
     }
 
-    /// Returns the load of each backend. `conversation` is set for follow-up turns, for prompt cache affinity.
+    /// Returns the load of each backend. `conversation` is set when a request continues a chat, to mark the backend that
+    /// has the chat in its prompt cache.
     pub(super) fn backend_loads(
         &self,
         model: Option<&str>,
@@ -268,7 +270,7 @@ impl BackendPool {
         })
     }
 
-    /// Takes a slot on the backend or a position in its queue, without waiting.
+    /// Takes one of the backend's concurrency slots or a position in its queue, without waiting.
     fn try_acquire(
         &self,
         index: usize,
@@ -420,7 +422,7 @@ impl BackendPool {
     }
 }
 
-/// Slot or queue position on a backend. Dropping it passes the slot to the next waiter.
+/// A request's concurrency slot or queue position on a backend. Dropping it passes the slot to the next waiter.
 #[derive(Debug)]
 struct BackendPermit {
     pool: BackendPool,

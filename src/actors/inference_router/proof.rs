@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 /// Time to live of an answer's envelope, in seconds: one hour, the maximum that the format allows.
 const TTL_S: u32 = 3600;
 
-/// Maximum number of token texts in an envelope, which then stays within its size limit.
+/// Maximum number of generated tokens whose texts an envelope lists one by one. Keeps the envelope within its size limit.
 const TOKEN_TEXTS_MAX: usize = 32_768;
 
 /// Inputs for building the envelope of an answer or a refusal.
@@ -34,7 +34,7 @@ pub(super) struct AnswerEnvelopeInputs<'a> {
     pub(super) egress: &'a [EgressRecord],
 }
 
-/// The way in which the router obtained an answer.
+/// Routing details of an answer, such as the backends that generated it.
 #[derive(Debug)]
 pub(super) struct AnswerRoute<'a> {
     pub(super) tier: Tier,
@@ -46,7 +46,7 @@ pub(super) struct AnswerRoute<'a> {
 
 impl AnswerEnvelopeInputs<'_> {
     /// Builds the unsigned envelope of an answer. Its id and timestamp are fixed here, so that sealing can be retried
-    /// idempotently. `receipts` name the parts of the request and the answer that the gates checked.
+    /// idempotently. `receipts` pairs the name of each checked part (such as `output`) with its gate receipt.
     pub(super) fn answer_envelope_draft<'r>(
         &self,
         route: &AnswerRoute<'_>,

@@ -25,11 +25,11 @@ pub(super) enum PatternWriteJob {
         change: PatternChange,
         reply: Reply<Result<PatternChangeResult, PatternMemoryError>>,
     },
-    /// Records recalls, as (pattern, count, time of the last recall in Unix milliseconds).
+    /// Records how often searches returned each pattern, as (pattern id, hits, time of the last hit in Unix milliseconds).
     RecordUses(Vec<(PatternId, u64, i64)>),
 }
 
-/// Result of learning each text in a batch.
+/// Result of storing each text of a batch as a pattern.
 type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
@@ -51,7 +51,7 @@ pub(super) enum PatternJobOutcome {
 }
 
 impl PatternWriteJob {
-    /// Returns the number of texts that the job is to learn as patterns.
+    /// Returns the number of texts that this write job is to store as patterns.
     pub(super) fn texts_to_learn_count(&self) -> usize {
         match self {
             Self::Learn { lessons, .. } => lessons.len(),
@@ -59,7 +59,7 @@ impl PatternWriteJob {
         }
     }
 
-    /// Whether the job can increase the stored size.
+    /// Whether this write job can increase the size of the database.
     pub(super) fn grows_store(&self) -> bool {
         matches!(self, Self::Learn { .. })
     }

@@ -48,7 +48,7 @@ pub struct PatternServiceDeps {
     pub embedder: Arc<dyn Embed>,
     /// Capacity limits for stored patterns.
     pub bounds: PatternLimits,
-    /// Maximum number of concurrent searches and embeddings.
+    /// Maximum number of concurrent pattern searches and embedding computations.
     pub computing_max: usize,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
@@ -64,7 +64,7 @@ pub struct PatternServiceDeps {
 pub struct PatternService {
     parts: PatternServiceDeps,
     waiting: Mutex<VecDeque<(u64, PatternWriteJob)>>,
-    /// Sequence number of the last submitted job.
+    /// Sequence number of the most recently queued pattern write job.
     last_job: AtomicU64,
     ledger_state: AsyncMutex<PatternWriterState>,
     view: ArcSwap<PatternTableSnapshot>,
@@ -138,7 +138,7 @@ impl PatternService {
         self.submit(PatternWriteJob::RecordUses(uses)).await;
     }
 
-    /// Computes embeddings for the texts to be learned that have none yet. Fails if any of them cannot be embedded.
+    /// Computes the missing embeddings of texts that are to be stored as patterns. Fails if any of them cannot be embedded.
     pub(super) async fn embed_drafts(
         self: &Arc<Self>,
         drafts: Vec<PatternDraft>,
@@ -160,7 +160,7 @@ impl PatternService {
         .await
     }
 
-    /// Finds the patterns nearest to the query, in the last durable snapshot.
+    /// Finds the patterns most similar to the query. Sees only writes that have been persisted.
     pub(super) async fn recall(
         self: &Arc<Self>,
         query: RecallQuery,
@@ -248,7 +248,7 @@ impl PatternService {
         Ok(ledger.unit_vector(id)?.to_vec())
     }
 
-    /// Returns the patterns whose proposals are still undecided.
+    /// Returns the patterns that were proposed for a consensus vote and still await its outcome.
     pub(super) async fn pending_proposals(&self) -> Vec<(PatternId, ProposalId)> {
         let ledger_state = self.ledger_state.lock().await;
         ledger_state.ledger.as_ref().map(PatternTable::pending_proposals).unwrap_or_default()

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bizra_domain::rate::ClientIdentity;
 
-/// Per-client accounting of the bytes of large bodies in flight. Small bodies are bounded by the request limit and are
-/// not counted, so large ones cannot starve them.
+/// Per-client accounting of the bytes of large request bodies in flight. Small bodies are bounded by the limit on
+/// concurrent requests and are not counted, so large ones cannot starve them.
 #[derive(Debug)]
 pub(in crate::http) struct BodyMemoryLimiter {
     bytes_max: usize,

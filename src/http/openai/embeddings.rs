@@ -63,7 +63,7 @@ pub(in crate::http) struct OpenAiEmbeddings {
 pub(in crate::http) struct OpenAiEmbedding {
     /// Always `embedding`.
     object: &'static str,
-    /// Position of the input.
+    /// Zero-based index of the embedded text in the request's `input`.
     index: usize,
     /// The vector.
     embedding: FloatsOrBase64Embedding,
@@ -178,7 +178,7 @@ impl EmbeddingOptions {
     /// Embeds `inputs`. `place` is the request field to name in errors.
     ///
     /// # Errors
-    /// 400 for more dimensions than the model has; otherwise as [`GenerationRequestContext::run_encoder_task`].
+    /// 400 for more dimensions than the model has; otherwise as [`GenerationRequestContext::run_embed_or_rerank`].
     pub(in crate::http) async fn embed(
         self,
         generation: &GenerationRequestContext,

@@ -45,7 +45,7 @@ pub(in crate::http) struct BizraRequestExtensions {
     /// Subject (user name) whose stored preferences are appended to the system prompt. Chat only.
     #[schema(value_type = Option<SubjectText>)]
     preferences_of: Option<String>,
-    /// Tier to run the model in (case-insensitive). Default: chosen from the prompt.
+    /// Backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
     pub(in crate::http) tier: Option<String>,

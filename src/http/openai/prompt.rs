@@ -48,7 +48,7 @@ pub(in crate::http) struct OpenAiMessage {
     content: Value,
     /// Refusal text of an assistant message; used if there is no `content`.
     refusal: Option<String>,
-    /// The reasoning of an assistant, as llama.cpp and DeepSeek name it.
+    /// Reasoning text of an assistant message, under the field name that llama.cpp and DeepSeek use.
     reasoning_content: Option<String>,
     /// Reasoning text of an assistant message, under the field name that vLLM, Ollama and OpenRouter use. Ignored
     /// unless it is a string.
@@ -68,7 +68,8 @@ pub(in crate::http) struct OpenAiMessage {
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     audio: Value,
-    /// Ollama-style images. Unsupported: rejected in new input and omitted from earlier messages.
+    /// Ollama-style images. Unsupported: rejected in the user message that is being answered, and omitted from earlier
+    /// messages.
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     images: Value,
@@ -84,8 +85,8 @@ pub(in crate::http) struct OpenAiMessage {
 #[serde(untagged)]
 pub(in crate::http) enum OpenAiContent {
     Whole(String),
-    /// Parts by `type`: `text`, `image_url` with a `data:` URL, or `file` with `file_data` in base64. Others are read as
-    /// text where possible.
+    /// List of content parts, each with a `type`: `text`, `image_url` with a `data:` URL, or `file` with `file_data` in
+    /// base64. Others are read as text where possible.
     Parts(Vec<AnyJson>),
 }
 

@@ -246,7 +246,7 @@ impl ResponsesRequest {
     }
 }
 
-/// Parameters that [`ResponsesRequest`] handles itself, which the generic check must not reject.
+/// Parameters that [`ResponsesRequest`] handles itself, and that the shared check for unsupported parameters must not reject.
 const HANDLED_PARAMETERS: [&str; 4] = ["tools", "tool_choice", "max_output_tokens", "top_logprobs"];
 
 /// Appends an input item to the conversation history.
@@ -468,7 +468,7 @@ struct ResponsesEncoder {
     offered: Vec<NamespacedToolDefinition>,
     created_s: u64,
     sequence: u64,
-    /// Reasoning and message items so far. The last one is still open.
+    /// Reasoning and message items so far. The last one is still being streamed.
     items: Vec<(OutputTextItemKind, String)>,
 }
 

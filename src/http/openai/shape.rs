@@ -206,10 +206,10 @@ pub(in crate::http) struct BizraResponseMetadata {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     degraded: bool,
-    /// Name with which a model server replied, if it is not the response's `model`.
+    /// Model name that the model server reported, if it differs from the response's `model`.
     #[serde(skip_serializing_if = "Option::is_none")]
     served_model: Option<String>,
-    /// The backends that were tried, in order; absent if the node's own engine answered at once.
+    /// The backends that were tried, in order; absent if the node's own engine answered on the first attempt.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     attempts: Vec<BackendAttemptSummary>,
@@ -233,11 +233,12 @@ pub(in crate::http) struct BizraResponseMetadata {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     substitutions: Vec<ContentSubstitution>,
-    /// Unsigned scores of the gates that failed and of the moderation model, by checked part and gate.
+    /// Scores of the failed gates and of the moderation model, by checked part (such as `input`) and gate. Not covered by
+    /// the signature.
     #[serde(skip_serializing_if = "GateScores::is_empty")]
     #[schema(value_type = AnyJson, required = false)]
     scores: GateScores,
-    /// Salt of the envelope's `prompt_hash`. Whoever has it can confirm a guess of the question.
+    /// Salt of the envelope's `prompt_hash`. Anyone with the salt can test a guessed prompt against that hash.
     #[schema(value_type = Salt)]
     salt: Option<Salt>,
     /// Id of the envelope, as in the header `x-bizra-envelope`.

@@ -92,7 +92,7 @@ impl From<ToolCall> for OpenAiToolCall {
     }
 }
 
-/// The one argument under which a model passes free text to a custom tool.
+/// Name of the single argument in which a model passes free-form text to a custom tool.
 pub(super) const CUSTOM_INPUT: &str = "input";
 
 /// Parses an earlier tool call from the conversation history: a JSON object with `name`, and with `arguments` (or

@@ -21,7 +21,7 @@ struct MiddlewareErrorResponse {
 #[derive(PartialEq)]
 enum MiddlewareErrorScope {
     Always,
-    /// Operations that may require a token.
+    /// API operations that may require the node's bearer token.
     Token,
     /// Operations with a request body.
     Body,

@@ -103,7 +103,7 @@ forms! {
     RejectCodeName: string_enum_schema(
         RejectCode::ALL.into_iter().filter(|it| *it != RejectCode::Success).map(RejectCode::as_str),
     );
-    /// Tier in which a model runs: in this node, on a local model server, or on other nodes.
+    /// Tier in which a model runs: in this node, on a separate model server, or on other nodes.
     TierName: string_enum_schema([Tier::Edge, Tier::Local, Tier::Pool].map(Tier::as_str));
     /// Reasoning effort for reasoning models.
     EffortName: string_enum_schema(EFFORTS);
@@ -155,7 +155,7 @@ forms! {
     PreferenceEffectName: string_enum_schema(
         [PreferenceProfileChange::New, PreferenceProfileChange::Confirmed, PreferenceProfileChange::Activated, PreferenceProfileChange::Switched].map(PreferenceProfileChange::as_str),
     );
-    /// Owner-chosen label of a key, without control characters.
+    /// Owner-chosen label of a signing key, without control characters.
     LabelText: string_schema()
         .min_length(Some(1))
         .max_length(Some(LABEL_CHARS_MAX))

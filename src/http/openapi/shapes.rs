@@ -16,7 +16,7 @@ use crate::http::openapi::forms::{
     SignatureHex, TimeText,
 };
 
-/// Error response of the native API. Some endpoints add keys.
+/// Error response of the native API. Some endpoints add further JSON fields.
 #[derive(Debug, ToSchema)]
 #[schema(as = ApiError, examples(json!({
     "error": "missing field `prompt`",
@@ -174,14 +174,14 @@ pub(in crate::http) struct ParentEnvelopeRefSchema {
     content_hash: String,
 }
 
-/// Results of the gates for one part of a request or an answer.
+/// Results of the gates (guardrail checks) for one part of an exchange, such as its input or output.
 #[derive(Debug, ToSchema)]
 #[serde(untagged)]
 #[schema(examples(json!({ "passed": ["schema", "harm"] })))]
 pub(in crate::http) enum SignedGateResults {
-    /// For an answer.
+    /// Summary of the gate results, as recorded in the envelope of an answer.
     Summary(GateSummary),
-    /// For a refusal, and for answers of earlier versions.
+    /// Full gate receipt, as recorded for a refusal, and for answers signed by earlier versions of the node.
     Receipt(Option<GateReceiptSchema>),
 }
 
@@ -198,7 +198,7 @@ pub(in crate::http) struct GateReceiptSchema {
     /// Gate profile, which selects the gates that ran.
     #[schema(value_type = GateProfile)]
     profile: String,
-    /// Whether all strict gates passed.
+    /// Whether the content passed all strict (blocking) gates.
     passed: bool,
     /// Digest of the constitution (the gate policy file) that was applied.
     #[schema(value_type = DigestHex)]
@@ -209,7 +209,7 @@ pub(in crate::http) struct GateReceiptSchema {
     /// Machine-readable rejection code of the first strict (blocking) gate that failed; absent if none did.
     #[schema(value_type = RejectCodeName, required = false)]
     code: String,
-    /// Reason for the failure; absent if no strict gate failed.
+    /// Reason why a strict (blocking) gate rejected the content; absent if none did.
     #[schema(required = false)]
     reason: String,
     /// Verdict of each gate, in order.
@@ -239,10 +239,10 @@ pub(in crate::http) struct GateVerdictSchema {
     /// Reject code, if the gate failed.
     #[schema(value_type = Option<RejectCodeName>, required)]
     code: Option<String>,
-    /// Score that was compared with the threshold.
+    /// Score that the gate gave the content and compared with its threshold.
     #[schema(value_type = Option<Score>, required)]
     score: Option<f64>,
-    /// Threshold for the score.
+    /// Threshold with which the gate compared the content's score.
     #[schema(value_type = Option<Score>, required)]
     threshold: Option<f64>,
     /// Origin of the gate's score, such as measured by the node or claimed by the caller.
@@ -251,7 +251,7 @@ pub(in crate::http) struct GateVerdictSchema {
     /// Effect of failing the gate: `strict` refuses the content, `advisory` warns, and `monitoring` only counts.
     #[schema(value_type = Enforcement)]
     enforcement: String,
-    /// Scorer that produced the score.
+    /// Name of the scoring method that produced the gate's score.
     #[schema(required)]
     scorer: Option<String>,
     /// Version of the algorithm that computed the gate's score.
@@ -290,7 +290,7 @@ pub(in crate::http) struct VerificationReportSchema {
     /// Human-readable reason why the envelope is invalid; null if it is valid.
     #[schema(required)]
     error: Option<String>,
-    /// The checks in order, up to the first that failed.
+    /// Verification checks of the envelope, in the order run, up to the first that failed.
     checks: Vec<VerificationCheckResult>,
 }
 
@@ -417,7 +417,7 @@ pub(in crate::http) struct RotationRecord {
     /// Signature by the old key over the rotation record's type, public keys and time.
     #[schema(value_type = SignatureHex)]
     signature: String,
-    /// Signature by the new key over the preceding fields, including `signature`.
+    /// Signature by the new key over the rotation record's type, public keys, time and `signature`.
     #[schema(value_type = SignatureHex)]
     proof: String,
 }

@@ -149,7 +149,7 @@ pub(in crate::http) struct FeedbackSignature {
     /// Public key of the signer.
     #[schema(value_type = PublicKeyHex)]
     pub(super) public_key: String,
-    /// Sequence number; must exceed that of the key's previous feedback on this pattern.
+    /// Sequence number of the feedback; must exceed that of the signer's previous feedback on this pattern.
     #[schema(minimum = 1, extensions(("maximum" = json!(INTEGER_MAX))))]
     pub(super) number: u64,
     /// Signature over the prefix `bizra-pattern-feedback-v1:` followed by the canonical JSON of the feedback's `type`,

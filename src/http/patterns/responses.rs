@@ -168,7 +168,7 @@ pub(in crate::http) struct PatternResponse {
     negative: u64,
     /// Count of signed positive feedback.
     signed_positive: u64,
-    /// Number of distinct keys that signed positive feedback.
+    /// Number of distinct public keys that signed positive feedback on the pattern.
     signers: usize,
     /// Number of times the pattern was returned by a search, submitted again or given feedback; persisted every few
     /// seconds.
@@ -227,7 +227,7 @@ pub(in crate::http) struct PatternSearchHit {
     /// Cosine similarity to the query.
     #[schema(value_type = SimilarityNumber)]
     similarity: f64,
-    /// Patterns similar to this one, among the results and a few runners-up.
+    /// Patterns similar to this search result, among the other results and the few next-best matches.
     similar: Vec<SimilarPattern>,
     #[serde(flatten)]
     pattern: PatternResponse,
@@ -362,7 +362,7 @@ pub(in crate::http) struct ProposePatternResponse {
     pub(super) proposal: Option<ProposeResponse>,
 }
 
-/// Rounds to six decimals, dropping digits beyond `f32` precision.
+/// Rounds a cosine similarity to six decimals, dropping digits beyond `f32` precision.
 fn round_similarity(similarity: f32) -> f64 {
     libm::round(f64::from(similarity) * 1e6) / 1e6 + 0.0
 }

@@ -47,7 +47,8 @@ impl SocketClient {
         Self { operations, peer, headers: kept }
     }
 
-    /// Resolves the handshake credentials again; `None` if the API key is no longer valid.
+    /// Authenticates the client again with the credentials from its WebSocket handshake; `None` if the API key is no longer
+    /// valid.
     pub(super) fn reauthenticate(&self, app: &AppState) -> Option<ClientIdentity> {
         app.identify_client(Some(self.peer), &self.headers).ok()
     }

@@ -14,8 +14,8 @@ use tokio_tungstenite::tungstenite::Message;
 
 use crate::http::error::ApiError;
 
-/// Maximum nesting depth of a frame: that of a signed value, plus the envelope, request, call parameters and frame that
-/// may wrap it.
+/// Maximum JSON nesting depth of a WebSocket frame: the limit for an envelope's payload, plus one level each for the
+/// envelope, the request, the call parameters and the frame.
 const FRAME_DEPTH_MAX: usize = DEPTH_MAX + 4;
 
 /// Frame encoding of a socket, selected by its subprotocol.

@@ -17,7 +17,8 @@ use crate::http::ws::client::SocketClient;
 use crate::http::ws::frame::{FrameId, error_frame, http_error_frame, server_frame};
 use crate::http::ws::method::InternalHttpRequest;
 
-/// Capacity of the channel from call tasks to the socket, in frames. When it is full, tasks and their models wait.
+/// Capacity of the channel from call tasks to the socket, in frames. When it is full, the tasks wait, which pauses their
+/// text generation.
 const PENDING_FRAMES_MAX: usize = 16;
 
 /// Maximum size of one response, in bytes. Larger than any that the node produces within its limits.
@@ -172,7 +173,7 @@ impl InFlightCalls {
         }
     }
 
-    /// Returns the error frame for a task that panicked before it sent its last frame.
+    /// Returns the WebSocket error frame for a call whose task panicked before sending its final frame.
     fn error_frame_for_panic(
         &mut self,
         join_result: Result<(task::Id, ()), JoinError>,

@@ -22,9 +22,9 @@ pub(super) struct InternalHttpRequest {
 }
 
 impl InternalHttpRequest {
-    /// Resolves a method name: `POST /inference/tier`, or the dotted form `inference.tier`. In the dotted form, path
-    /// parameters such as an actor's name come from `params`, and a trailing verb selects among the methods of one
-    /// path: `patterns.delete`. Without a verb, GET is preferred.
+    /// Builds the internal HTTP request for the method name of a WebSocket call: `POST /inference/tier`, or the dotted form
+    /// `inference.tier`. In the dotted form, path parameters such as an actor's name come from `params`, and a trailing verb
+    /// selects among the methods of one path: `patterns.delete`. Without a verb, GET is preferred.
     ///
     /// # Errors
     /// If the method is unknown or the parameters do not fit it.

@@ -35,7 +35,8 @@ pub(super) struct SocketSession {
     in_flight: InFlightCalls,
     subscriptions: Vec<TopicSubscription>,
     connection: UpgradedConnectionGuard,
-    /// The client at the time of the handshake. The socket closes when its credentials are revoked.
+    /// Identity of the client, as authenticated during the WebSocket handshake. The socket closes when its credentials are
+    /// revoked.
     caller: ClientIdentity,
     /// Whether the node is shutting down: in-flight calls may finish, and new ones are rejected.
     is_draining: bool,
@@ -68,7 +69,7 @@ impl SocketSession {
         }
     }
 
-    /// Serves the socket until it closes, and returns the reason.
+    /// Serves the WebSocket until it closes, and returns the reason for closing.
     pub(super) async fn serve_and_close(mut self) -> SocketCloseReason {
         self.send_welcome().await;
         let ended = self.run_event_loop().await;

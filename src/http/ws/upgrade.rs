@@ -33,7 +33,7 @@ use crate::http::ws::registry::WebSocketConnectionLimiter;
 use crate::http::ws::session::SocketSession;
 use crate::http::ws::wire::SocketTransport;
 
-/// Prefix of the pseudo-subprotocol that carries the token, because browsers cannot set WebSocket headers.
+/// Prefix of the pseudo-subprotocol that carries the bearer token, because browsers cannot set WebSocket headers.
 const BEARER: &str = "bizra.bearer.";
 
 pub(in crate::http) fn routes() -> Vec<RouteGroup> {

@@ -232,8 +232,8 @@ impl SocketTransport {
         }
     }
 
-    /// Flushes the queue, sends a close frame, and briefly waits for the client's. Errors are ignored, since the client
-    /// may already be gone.
+    /// Flushes the queue, sends a close frame, and briefly waits for the client's close frame. Errors are ignored, since the
+    /// client may already be gone.
     pub(super) async fn close(mut self, reason: SocketCloseReason, send_timeout: Duration) {
         if matches!(reason, SocketCloseReason::Client) {
             let farewell = async { while let Some(Ok(_)) = self.socket.next().await {} };

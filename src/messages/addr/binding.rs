@@ -22,7 +22,8 @@ pub(super) struct AddrIncarnationTracker {
 }
 
 impl AddrIncarnationTracker {
-    /// Registers the actor instance `generation` as running, unless it is stale. Returns whether it was registered.
+    /// Registers the actor instance with start count `generation` as running, unless it has exited or been replaced. Returns
+    /// whether it was registered.
     pub(super) fn bind(&mut self, generation: u64) -> bool {
         let is_newer = match self.serving {
             AddrBindingState::Live(live) => live < generation,

@@ -46,7 +46,7 @@ impl CallResultCell {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores the first outcome and wakes the waiters. Later outcomes are dropped.
+    /// Stores the call's first outcome and wakes the threads and futures that wait for it. Later outcomes are dropped.
     fn set_outcome(&self, outcome: Result<DeferredPyConversion>) {
         let mut state = self.lock();
         let CallState::Pending(sleeper) = &mut *state else {
@@ -63,7 +63,7 @@ impl CallResultCell {
         }
     }
 
-    /// Blocks until there is an outcome or `longest` has elapsed.
+    /// Blocks until the call has an outcome or `longest` has elapsed.
     fn wait(&self, longest: Duration) {
         let is_open = |state: &mut CallState| matches!(state, CallState::Pending(_));
         drop(self.is_changed.wait_timeout_while(self.lock(), longest, is_open));

@@ -90,7 +90,7 @@ impl PyEnvelopesHandle {
         })?)
     }
 
-    /// Verifies an envelope and marks it as consumed, so that a replay is rejected.
+    /// Verifies an envelope and marks it as consumed, so that a second use (a replay attack) is rejected.
     fn consume(&self, envelope: BytesArg, timeout: Option<f64>) -> PyResult<Call> {
         let bytes = into_bytes(envelope);
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;

@@ -8,7 +8,7 @@ use bizra_omega::domain::inference::request::RequestError;
 use bizra_omega::domain::ledger::ApiKeyDenial;
 use bizra_omega::messages::addr::CallError;
 use bizra_omega::messages::consensus::ConsensusError;
-use bizra_omega::messages::ledger::LedgerError;
+use bizra_omega::messages::ledger::UsageLedgerError;
 use bizra_omega::messages::supervisor::InjectFaultError;
 use bizra_omega::node::StartError;
 use bizra_omega::proof::envelope::SealError;
@@ -210,11 +210,11 @@ impl From<ApiKeyDenial> for Error {
     }
 }
 
-impl From<LedgerError> for Error {
-    fn from(error: LedgerError) -> Self {
+impl From<UsageLedgerError> for Error {
+    fn from(error: UsageLedgerError) -> Self {
         match error {
-            LedgerError::Key(_) => Self::invalid(error.to_string()),
-            LedgerError::Unavailable(_) => Self::unavailable(error.to_string()),
+            UsageLedgerError::Key(_) => Self::invalid(error.to_string()),
+            UsageLedgerError::Unavailable(_) => Self::unavailable(error.to_string()),
         }
         .with_code(error.code())
     }

@@ -24,7 +24,7 @@ pub(crate) struct PyGatesHandle(pub(super) RunningNodeHandle);
 
 #[pymethods]
 impl PyGatesHandle {
-    /// Runs the gates on a batch of contents and returns one receipt each.
+    /// Runs the gates on a batch of contents and returns one gate receipt per item.
     #[expect(clippy::too_many_arguments, reason = "called from one place, which names them all")]
     fn check(
         &self,

@@ -30,7 +30,7 @@ fn identity_json(info: &IdentityInfo) -> Value {
 
 #[pymethods]
 impl PyIdentityHandle {
-    /// Signs each message with the active key and returns the signatures in hex.
+    /// Signs each message with the node's active signing key and returns the signatures in hex.
     fn sign(&self, messages: Vec<BytesArg>, timeout: Option<f64>) -> PyResult<Call> {
         check_batch_size("messages", messages.len(), BATCH_MAX)?;
         let messages: Vec<Bytes> = messages.into_iter().map(into_bytes).collect();

@@ -23,7 +23,7 @@ use super::running::{RunningNodeHandle, deadline_from_timeout, timeout_error};
 use crate::error::{Error, Result, run_catching_panic};
 use crate::input::random_bytes;
 
-/// Chunks buffered for a slow reader before backpressure stalls the model. The same as over HTTP.
+/// Maximum answer chunks buffered for a slow reader before backpressure stalls generation; the same as in the HTTP API.
 const BUFFERED_CHUNKS_MAX: usize = 64;
 
 /// Handle to the inference router. Internal: `bizra.Node.inference` wraps it.
@@ -100,7 +100,7 @@ impl PyInferenceHandle {
         Ok(PyAnswerStream { running: self.0.clone(), tail: Arc::new(Mutex::new(tail)), work })
     }
 
-    /// Lists the discovered models.
+    /// Lists the models that the node has discovered on its backends.
     fn models(&self, timeout: Option<f64>) -> PyResult<Call> {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.inference.clone();
@@ -162,7 +162,7 @@ impl PyInferenceHandle {
     }
 }
 
-/// Returns the client address used for fair queueing: the whole host process counts as one client.
+/// Returns the client address used for fair queueing: the whole Python process counts as one client.
 pub(super) fn host_process_client_identity() -> ClientIdentity {
     IpAddr::V4(Ipv4Addr::LOCALHOST).into()
 }
@@ -233,7 +233,7 @@ impl IntoPythonResult for AnswerStreamItem {
     }
 }
 
-/// Streaming answer. Internal. Dropping it cancels the generation.
+/// Stream of a model's answer, internal to the Python package. Dropping it cancels the generation.
 #[pyclass(frozen, name = "StreamPort", module = "bizra._native")]
 pub(crate) struct PyAnswerStream {
     running: RunningNodeHandle,

@@ -9,7 +9,7 @@ use super::failure::invalid_argument;
 use crate::error::Result;
 use crate::input::{BytesArg, parse_score};
 
-/// Size up to which copying is cheaper than holding a reference to the Python object.
+/// Size in bytes up to which copying an argument is cheaper than holding a reference to the Python object.
 const COPIED_BYTES_MAX: usize = 4096;
 
 /// Owner of immutable Python bytes, for `Bytes::from_owner`.

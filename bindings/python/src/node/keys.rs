@@ -8,7 +8,7 @@ use super::call::Call;
 use super::running::{RunningNodeHandle, deadline_from_timeout};
 use crate::error::Error;
 
-/// Handle for managing API keys, through the ledger actor. Internal: `bizra.Node.keys` wraps it.
+/// Handle for managing API keys, through the actor that accounts for their usage. Internal: `bizra.Node.keys` wraps it.
 #[pyclass(frozen, name = "KeysPort", module = "bizra._native")]
 pub(crate) struct PyApiKeysHandle(pub(super) RunningNodeHandle);
 

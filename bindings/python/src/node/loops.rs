@@ -10,22 +10,23 @@ use pyo3::types::PyList;
 
 use crate::exit;
 
-/// Maximum futures woken per GIL acquisition, which takes a few hundred microseconds.
+/// Maximum asyncio futures woken per GIL acquisition; a full batch takes a few hundred microseconds.
 const BATCH_MAX: usize = 256;
 
-/// Handle to the thread that wakes event loops. Its queue is bounded by the number of in-flight calls.
+/// Handle to the thread that wakes asyncio event loops when node calls complete. Its queue is bounded by the number of
+/// in-flight calls.
 #[derive(Clone)]
-pub(super) struct EventLoopNotifier(Sender<EventLoopNotifierCommand>);
+pub(super) struct EventLoopNotifier(Sender<AsyncioWakerCommand>);
 
-enum EventLoopNotifierCommand {
+enum AsyncioWakerCommand {
     Wake { event_loop: Py<PyAny>, future: Py<PyAny> },
     Quit,
 }
 
 /// Waker for an asyncio future that awaits a call result.
 pub(super) struct AsyncioWaker {
-    order: EventLoopNotifierCommand,
-    loops: Sender<EventLoopNotifierCommand>,
+    order: AsyncioWakerCommand,
+    loops: Sender<AsyncioWakerCommand>,
 }
 
 impl AsyncioWaker {
@@ -47,28 +48,28 @@ impl EventLoopNotifier {
 
     pub(super) fn waker(&self, event_loop: Py<PyAny>, future: Py<PyAny>) -> AsyncioWaker {
         AsyncioWaker {
-            order: EventLoopNotifierCommand::Wake { event_loop, future },
+            order: AsyncioWakerCommand::Wake { event_loop, future },
             loops: self.0.clone(),
         }
     }
 
     /// Stops the notifier thread once it has processed all queued commands.
     pub(super) fn quit(&self) {
-        let _ = self.0.send(EventLoopNotifierCommand::Quit);
+        let _ = self.0.send(AsyncioWakerCommand::Quit);
     }
 }
 
-fn run_notifier_thread(orders: &Receiver<EventLoopNotifierCommand>, wake: &Py<PyAny>) {
+fn run_notifier_thread(orders: &Receiver<AsyncioWakerCommand>, wake: &Py<PyAny>) {
     let mut is_over = false;
     while !is_over {
         let Ok(first) = orders.recv() else { return };
         let mut batch = Vec::new();
         for order in std::iter::once(first).chain(orders.try_iter()) {
             match order {
-                EventLoopNotifierCommand::Wake { event_loop, future } => {
+                AsyncioWakerCommand::Wake { event_loop, future } => {
                     batch.push((event_loop, future))
                 }
-                EventLoopNotifierCommand::Quit => is_over = true,
+                AsyncioWakerCommand::Quit => is_over = true,
             }
             if is_over || batch.len() >= BATCH_MAX {
                 break;

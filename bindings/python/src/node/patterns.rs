@@ -42,7 +42,7 @@ struct LearnPatternArgs {
     embedder: Option<(String, u32, usize)>,
 }
 
-/// Search query, extracted from a dictionary that must have all of these keys.
+/// Pattern search query, extracted from a dictionary that must have all of these keys.
 #[derive(FromPyObject)]
 #[pyo3(from_item_all)]
 struct RecallQueryArgs {
@@ -239,7 +239,7 @@ impl RecallQueryArgs {
     }
 }
 
-/// Verifies the signature of signed feedback.
+/// Verifies the signature of signed feedback on a pattern.
 fn verify_feedback(
     id: PatternId,
     positive: bool,
@@ -347,7 +347,7 @@ fn stats_json(figures: &PatternMemoryStats) -> Value {
     })
 }
 
-/// Rounds to six decimals, dropping the digits beyond `f32` precision.
+/// Rounds a cosine similarity to six decimals, dropping the digits beyond `f32` precision.
 fn round_similarity(similarity: f32) -> f64 {
     (f64::from(similarity) * 1e6).round() / 1e6 + 0.0
 }

@@ -61,7 +61,7 @@ fn used_after_fork_error(message: String, started_by: u32, here: u32) -> Error {
     Error::unavailable(message).with_code("FORKED").with_details(details)
 }
 
-/// Guard held while a node starts. Interpreter shutdown waits for it and then stops the node.
+/// Guard held while a node starts. Interpreter shutdown waits until the guard is dropped and then stops the node.
 pub(super) struct NodeStartupGuard(());
 
 impl Drop for NodeStartupGuard {

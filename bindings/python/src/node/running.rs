@@ -93,7 +93,7 @@ enum ShutdownPhase {
     Stopping(Vec<CallCompleter>),
     /// The actors have stopped and the data directory is released.
     Stopped,
-    /// No thread of the node that could acquire the GIL is left.
+    /// All threads of the node that could acquire the GIL have exited.
     Terminated,
 }
 
@@ -108,7 +108,7 @@ pub(super) struct SharedNodeState {
     handle: Handle,
     loops: EventLoopNotifier,
     calls: Arc<Semaphore>,
-    /// Set once a stop is requested. Streams end at that point, since their reader may never return.
+    /// Set once the node is asked to stop. Answer streams end at that point, since Python may never read from them again.
     is_stopping: watch::Sender<bool>,
     pub(super) handles: ActorHandles,
     pub(super) limiters: ActorCallSemaphores,
@@ -262,7 +262,7 @@ impl SharedNodeState {
         Ok(())
     }
 
-    /// Spawns an actor call that first waits, until `deadline`, for a permit from `lane`.
+    /// Spawns an actor call that first waits, until `deadline`, for a permit from the semaphore `lane`.
     ///
     /// # Errors
     /// If the node does not accept calls or too many are in flight.
@@ -318,7 +318,8 @@ impl SharedNodeState {
         Ok(call)
     }
 
-    /// Spawns the task behind a stream, which ends when the node begins to stop. The outcome is sent to `end`.
+    /// Spawns the task that produces a stream's items. The task ends when the node begins to stop. The outcome is sent
+    /// to `end`.
     pub(super) fn spawn_stream_producer<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
@@ -379,7 +380,7 @@ impl SharedNodeState {
     }
 }
 
-/// Guard that runs the shutdown and publishes its final phase, even after a panic.
+/// Guard that shuts a node down and publishes the final shutdown phase, even after a panic.
 struct NodeShutdownGuard(Arc<SharedNodeState>);
 
 impl NodeShutdownGuard {

@@ -61,7 +61,7 @@ pub enum BuiltInError {
 pub struct BuiltInEngineSettings {
     /// Memory limit of the process, in bytes.
     pub memory_bytes: u64,
-    /// Context and prefill limits per request.
+    /// Limits per request on context length and prompt processing (prefill).
     pub limits: GenerateLimits,
     /// Number of compute threads; `None` uses the node's setting.
     pub threads: Option<usize>,
@@ -190,7 +190,7 @@ impl BuiltInEngine {
     }
 }
 
-/// Loopback port of an engine and the key that authenticates connections to it.
+/// Loopback port of an engine and the shared secret that authenticates connections to it.
 #[derive(Clone, Debug)]
 struct EngineAddress {
     port: u16,
@@ -202,7 +202,8 @@ impl EngineAddress {
         TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await.map(BufReader::new)
     }
 
-    /// Sends the connection key and one JSON request line to the engine, and waits for its acknowledgement.
+    /// Sends the secret that authenticates the connection, and one JSON request line to the engine, and waits for its
+    /// acknowledgement.
     async fn send(&self, connection: &mut BufReader<TcpStream>, line: &str) -> io::Result<()> {
         connection.write_all(format!("{}{line}\n", self.key).as_bytes()).await?;
         connection.read_u8().await.map(drop)

@@ -35,7 +35,7 @@ pub struct ScannedModel {
     pub header: Result<ModelHeaderInfo, String>,
     /// Vision projector ([`VisionProjectorFile`]) that encodes images for the model.
     pub projector: Option<VisionProjectorFile>,
-    /// Purpose of the engine process that serves this entry; a model can have one process per role.
+    /// Purpose of the engine process that serves this model entry; a model can have one process per purpose.
     pub role: EngineProcessPurpose,
     /// llama.cpp settings, if llama.cpp runs this model.
     pub server: Option<Arc<LlamaServerSettings>>,
@@ -58,11 +58,12 @@ pub enum EngineProcessPurpose {
     /// llama.cpp without speculative decoding, for log probabilities: llama.cpp reports drafted tokens with probability
     /// 1, and speculation cannot be disabled per request.
     Logprobs,
-    /// Built-in engine, used when it is faster and for prompt log probabilities, which llama.cpp does not return.
+    /// Built-in engine, used when it is faster than llama.cpp, and for prompt log probabilities, which llama.cpp does
+    /// not return.
     BuiltIn,
 }
 
-/// Scanner for local models, with a cache of their parsed headers.
+/// Scanner for the model files on this machine, with a cache of their parsed headers.
 #[derive(Debug)]
 pub struct ModelScanner {
     /// Explicitly configured models, the default first.
@@ -78,7 +79,7 @@ pub struct ModelScanner {
 }
 
 impl ModelScanner {
-    /// Creates a scanner for the `configured_models` models (or the demo model, if there are none), the model store in `data_dir`,
+    /// Creates a scanner for `configured_models` (or the demo model, if there are none), the model store in `data_dir`,
     /// and the `*.gguf` files in `data_dir/models`, which need not exist.
     #[must_use]
     pub fn new(configured_models: Vec<ModelSource>, data_dir: Option<PathBuf>) -> Self {
@@ -112,8 +113,8 @@ impl ModelScanner {
         ))
     }
 
-    /// Scans for all models, reading each file's header once. Blocking. `server` is assigned to the models that
-    /// llama.cpp can run.
+    /// Scans for all models, reading each file's header once. Blocking. The llama.cpp settings `server` are attached to
+    /// each model that llama.cpp can run.
     ///
     /// The first entry is the default model: the first configured one, else the newest chat model (preferring one with
     /// a chat template), else a damaged installed model (so that the user is told to repair it), else the demo.

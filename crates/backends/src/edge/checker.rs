@@ -10,13 +10,14 @@ use jiff::Timestamp;
 use crate::edge::built_in::BuiltInEngine;
 use crate::edge::llama_server::{LlamaServer, LlamaServerSettings};
 
-/// Smallest context window with which llama.cpp is started, in tokens, so that short answers share one process.
+/// Smallest context window with which llama.cpp is started to check answers, in tokens, so that short answers share one
+/// process.
 const CONTEXT_TOKENS_MIN: usize = 2048;
 
-/// Checker of answers for one model. It starts an engine when first needed; dropping it kills the engines.
+/// Checker of whether one model generated given answers. Engine processes start on first use and are killed on drop.
 ///
 /// The built-in engine reads an answer in one pass. llama.cpp needs a request per token, so it checks only what the
-/// built-in engine cannot: other architectures, reasoning, and optional tool calls.
+/// built-in engine cannot: unsupported model architectures, reasoning, and requests in which tool calls are optional.
 #[derive(Debug)]
 pub struct AnswerChecker {
     source: ModelSource,
@@ -38,8 +39,8 @@ impl AnswerChecker {
         Self { source, header, llama_settings, built_in: None, llama: None }
     }
 
-    /// Weighs the evidence on whether the model generated `answer` to `request`. `now` is the date that chat templates
-    /// saw. Without a seed in `request`, the check is much weaker.
+    /// Checks whether the model generated `answer` to `request`, and returns the evidence. `now` is the date that was
+    /// passed to the chat template. Without a seed in `request`, the check is much weaker.
     ///
     /// # Errors
     /// The reason why the answer cannot be checked.
@@ -60,7 +61,7 @@ impl AnswerChecker {
                 Err("checking this model needs llama.cpp; run bizra engine install".to_owned())
             }
             None if may_call_tools || has_reasoning => {
-                Err("checking tools and reasoning needs llama.cpp; run bizra engine install"
+                Err("checking answers with tools or reasoning needs llama.cpp; run bizra engine install"
                     .to_owned())
             }
             None => self.check_with_built_in(request, answer, now).await,
@@ -106,7 +107,7 @@ impl AnswerChecker {
         now: Timestamp,
     ) -> Result<ModelCheckEvidence, String> {
         let ModelSource::Path(path) = &self.source else {
-            return Err("llama.cpp needs a model file".to_owned());
+            return Err("llama.cpp needs a model file to check an answer, but this model is embedded in the binary".to_owned());
         };
         // The writer's count could be a lie that exhausts memory, so it only raises the estimate so far.
         let prompt_tokens = answer.prompt_tokens.unwrap_or(usize::MAX).clamp(

@@ -55,10 +55,10 @@ pub const PROGRAM: &str = "llama-server";
 /// Timeout for loading a model. Allows for 100 GB from a slow disk.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Timeout for `--version` and `--list-devices`.
+/// Timeout for running `llama-server` with `--version` or `--list-devices`.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Interval between polls of the server's health or slot state.
+/// Interval between polls of `llama-server` for its health or the state of its request slots.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Prefill batch size (`--batch-size`), in tokens. The server checks for cancellation between batches, and computes at
@@ -101,12 +101,12 @@ pub struct LlamaServerSettings {
     pub form: InferenceRequestKind,
     /// Whether the model's file has a chat template.
     pub has_template: bool,
-    /// Whether sliding-window layers cache the whole context (`--swa-full`). That costs memory, and spares computing
-    /// tokens again when a prompt extends the one before.
+    /// Whether sliding-window layers cache the whole context (`--swa-full`). This uses more memory, but avoids
+    /// recomputing the shared prefix when a prompt extends the previous one.
     pub has_full_swa_cache: bool,
 }
 
-/// Default number of slots. Concurrent requests are batched into the same forward pass.
+/// Default number of concurrent requests (slots) of `llama-server`. Concurrent requests are batched into the same forward pass.
 const PARALLEL_DEFAULT: usize = 4;
 
 impl LlamaServerSettings {
@@ -131,7 +131,8 @@ impl LlamaServerSettings {
         Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
     }
 
-    /// Returns the settings for checking answers: the same executable and threads, with one slot and no tuning.
+    /// Returns the settings for checking whether a model generated an answer: the same executable and threads, one
+    /// request at a time, and no performance tuning.
     pub(crate) fn for_checking(self) -> Self {
         let Self { program, threads, .. } = self;
         Self { program, threads, parallel: 1, has_full_swa_cache: true, ..Self::default() }
@@ -245,7 +246,7 @@ pub struct LlamaServer {
     build: String,
     has_template: bool,
     control: ControlTokenEscaper,
-    /// Held while an embedding or rerank batch occupies the whole context.
+    /// Lock that is held while an embedding or rerank batch occupies the whole context.
     batch: tokio::sync::Mutex<()>,
 }
 
@@ -381,8 +382,9 @@ impl LlamaServer {
         })
     }
 
-    /// Starts generating once a slot and enough KV cache are free. `now` is the arrival time: some chat templates print
-    /// the date, and earlier requests have priority. The stream may end with [`ServerError::Preempted`].
+    /// Starts generating once a `llama-server` request slot and enough KV cache are available. `now` is the request's
+    /// arrival time: some chat templates print the date, and earlier requests have priority. The stream may end with
+    /// [`ServerError::Preempted`].
     ///
     /// # Errors
     /// [`ServerError::Rejected`] if the chat template rejects the conversation, [`ServerError::TooLong`] if the prompt
@@ -467,8 +469,8 @@ impl LlamaServer {
         Ok(answer.with_prefix_tokens(prefix_tokens))
     }
 
-    /// Returns the token ids of the prompt in `body`, without images. Empty if the server rejects it, so that the
-    /// actual request reports the error.
+    /// Returns the token ids of the prompt in `body`, without images. Empty if `llama-server` rejects the prompt, so
+    /// that the generation request reports the error.
     async fn tokenize(
         &self,
         kind: InferenceRequestKind,

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::model_server::ServerStream;
 
-/// Timeout of a liveness probe, regardless of the engine's load.
+/// Time within which an engine process must answer a liveness probe, however busy it is.
 pub(super) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between liveness probes while an engine sends no output.

@@ -18,7 +18,7 @@ use crate::models::index::StagedFile;
 use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, StopFlag};
 use crate::upstream::sanitize_message;
 
-/// Interval between polls of the converter's status and output size.
+/// Interval between polls of the safetensors-to-GGUF converter's status and output size.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Validated plan for converting a safetensors model to GGUF.

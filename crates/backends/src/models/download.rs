@@ -48,8 +48,8 @@ pub(super) struct PullDownloader {
     stop: StopFlag,
 }
 
-/// Downloads and installs the model of `plan`. Files that exist locally or on a peer are not downloaded from the hub,
-/// and an interrupted pull is resumed. Dropping the future keeps the partial download.
+/// Downloads and installs the model of `plan`. Files that exist on this machine or on a peer are not downloaded from
+/// the Hugging Face Hub, and an interrupted pull is resumed. Dropping the future keeps the partial download.
 ///
 /// # Errors
 /// See [`ModelStoreError`]. Nothing is installed on error.
@@ -239,8 +239,8 @@ impl PullDownloader {
         Ok(())
     }
 
-    /// Converts `weights` to GGUF and deletes the source files. They are kept for a retry if the conversion was
-    /// cancelled or the disk was full.
+    /// Converts `weights` to GGUF and deletes the source files. The source files are kept for a retry if the conversion
+    /// was cancelled or the disk was full.
     fn convert_weights_to_gguf(
         &self,
         conversion: &GgufConversionPlan,
@@ -301,7 +301,7 @@ impl PullDownloader {
         Ok(staged)
     }
 
-    /// Looks for a verified copy of the model file `blob` in the store or in another application's cache.
+    /// Looks for a verified copy of the model file `blob` in the model store or in another application's cache.
     fn find_local_copy(&self, blob: Blob) -> Result<Option<StagedFile>, ModelStoreError> {
         let tell = |bytes| self.report_progress(PullStage::Checking, bytes, None);
         for path in [self.store.blob_path(&blob.sha256)]
@@ -571,8 +571,8 @@ impl PullDownloader {
         }
     }
 
-    /// Reports download progress: `bytes` of the current file are done. `reason` explains a backoff or names the
-    /// source.
+    /// Reports download progress: `bytes` of the current file are done. `reason` says why a retry is pending, or where
+    /// the file comes from.
     fn report_progress(&self, stage: PullStage, bytes: u64, reason: Option<String>) {
         (self.on_progress)(PullProgress {
             stage,

@@ -34,7 +34,7 @@ use crate::models::plan::FileToDownload;
 use crate::models::{ModelStore, ModelStoreError};
 use crate::upstream::sanitize_message;
 
-/// Name of the engine subdirectory in the data directory.
+/// Name of the data directory's subdirectory in which llama.cpp is installed.
 pub(crate) const DIR_NAME: &str = "engine";
 
 /// Size limit of GitHub's list of llama.cpp releases, in bytes.
@@ -69,7 +69,7 @@ const CONDA_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 pub struct AvailableEngineInfo {
     /// `llama.cpp` or `built-in`.
     pub name: &'static str,
-    /// Version, or the reason why the engine fails to start.
+    /// Version of the engine, or the reason why the engine fails to start.
     pub build: Result<String, String>,
     /// Path of the executable; `None` for the built-in engine.
     pub path: Option<PathBuf>,

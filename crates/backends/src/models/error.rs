@@ -23,7 +23,7 @@ pub enum ModelStoreError {
     /// An owner-only file could not be read or written.
     #[error(transparent)]
     File(#[from] PrivateFileError),
-    /// The store's index of installed models is corrupt or full, or the model name is taken.
+    /// The model store's index of installed models is corrupt or full, or the model name is taken.
     #[error(transparent)]
     Index(#[from] ModelIndexError),
     /// Invalid model name.
@@ -37,7 +37,7 @@ pub enum ModelStoreError {
     NotFound {
         /// Requested name.
         name: String,
-        /// All installed and catalogue names.
+        /// Names of all installed and downloadable (catalogue) models.
         known: Vec<String>,
     },
     /// A process has the model loaded.
@@ -46,10 +46,10 @@ pub enum ModelStoreError {
     )]
     InUse(ModelName),
     /// Another process is downloading the model.
-    #[error("{0} is being downloaded by another process; cancel that first")]
+    #[error("model {0} is being downloaded by another process; cancel that download first")]
     DownloadInProgress(ModelName),
     /// Another process holds a lock file of the model store and did not release it in time.
-    #[error("{} is locked by another process", .0.display())]
+    #[error("model store file {} is locked by another process", .0.display())]
     Locked(PathBuf),
     /// Not enough free disk space.
     #[error("{0}")]
@@ -95,7 +95,7 @@ pub enum ModelStoreError {
         /// Error of the last attempt.
         reason: String,
     },
-    /// The server is unreachable.
+    /// The download server is unreachable.
     #[error(
         "{host} cannot be reached: {reason}; check the network, or set a mirror with HF_ENDPOINT"
     )]
@@ -122,7 +122,7 @@ pub enum ModelStoreError {
     /// The pull exceeded its overall timeout, given in seconds.
     #[error("download timed out after {} h; pull again to resume", .0 / 3600)]
     Timeout(u64),
-    /// The hub's URL, a redirect target, the token or the TLS setup is unusable.
+    /// The Hugging Face Hub's URL, a redirect target, the access token or the TLS setup is unusable.
     #[error("{0}")]
     Address(String),
     /// The model would have to be downloaded, but offline mode is enabled.
@@ -135,7 +135,7 @@ pub enum ModelStoreError {
     #[error("model download, import or verification cancelled; run the command again to continue")]
     Cancelled,
     /// A background task panicked.
-    #[error("internal error: a background task panicked; see the log")]
+    #[error("internal error: a background task of the model store panicked; see the log")]
     Panicked,
 }
 

@@ -27,7 +27,7 @@ use crate::upstream::{read_body_limited, root_cause_message};
 /// Maximum attempts to download a repository listing or a small file.
 const READ_ATTEMPTS: u32 = 3;
 
-/// Timeouts, minimum transfer rate and retry backoff for hub requests.
+/// Timeouts, minimum transfer rate and retry backoff for requests to the Hugging Face Hub.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HubTimeouts {
     /// Connect timeout, including the TLS handshake.
@@ -47,8 +47,8 @@ pub struct HubTimeouts {
 }
 
 impl Default for HubTimeouts {
-    /// Returns the defaults. A hub under load needs 10 s to connect and 30 s to respond; under 1 KiB/s for a minute is
-    /// a stalled transfer; 12 h allows for about 5 GB at 100 KB/s.
+    /// Returns the default timeouts: a busy Hugging Face Hub may need 10 s to connect and 30 s to respond; under 1
+    /// KiB/s for a minute is a stalled transfer; 12 h allows for about 5 GB at 100 KB/s.
     fn default() -> Self {
         Self {
             connect: Duration::from_secs(10),

@@ -22,7 +22,7 @@ use crate::models::{
 const LEFTOVERS_MAX: usize = 256;
 
 impl ModelStore {
-    /// Copies the model at `path` into the store, or links its files if `should_link`. A safetensors directory is
+    /// Copies the model at `path` into the model store, or links its files if `should_link`. A safetensors directory is
     /// converted to GGUF. `name` defaults to that of the catalogue entry with the same digest, else to the file name.
     /// Blocks while the files are read.
     ///

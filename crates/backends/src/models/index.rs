@@ -30,15 +30,15 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum directory entries scanned by one garbage collection of unreferenced model files.
 const BLOBS_MAX: usize = 4096;
 
-/// Verified model file that is ready to be moved into the store. If dropped instead, a downloaded file stays on disk
-/// for the next pull.
+/// Verified model file that is ready to be moved into the model store. If dropped instead, a downloaded file stays on
+/// disk for the next pull.
 #[derive(Debug)]
 pub(super) struct StagedFile {
     pub(super) blob: Blob,
     pub(super) path: PathBuf,
     /// The partial-download handle, if the file was downloaded; holding it keeps the file locked.
     pub(super) part: Option<PartialFile>,
-    /// Whether `path` is outside the store's own directories, and is therefore linked instead of moved.
+    /// Whether `path` is outside the model store's own directories, and is therefore linked instead of moved.
     pub(super) is_external: bool,
 }
 
@@ -48,7 +48,7 @@ impl StagedFile {
         Self { blob, path: part.path().to_owned(), part: Some(part), is_external: false }
     }
 
-    /// Deletes the file if the store wrote it; linked files are left alone.
+    /// Deletes the file if the model store wrote it; linked files are left alone.
     pub(super) fn discard(self) {
         // Another error is already being reported, and the next pull or removal cleans up.
         let _ = self.part.map(PartialFile::discard);
@@ -70,7 +70,7 @@ pub(super) struct StagedModel {
 }
 
 impl ModelStore {
-    /// Reads the index from disk; an absent file yields an empty index.
+    /// Reads the index of installed models from disk; an absent file yields an empty index.
     pub(super) fn read_index(&self) -> Result<ModelIndex, ModelStoreError> {
         match private_file::read(&self.dir.join(INDEX_FILE), INDEX_BYTES_MAX) {
             Ok(bytes) => Ok(ModelIndex::parse(&bytes)?),
@@ -79,7 +79,7 @@ impl ModelStore {
         }
     }
 
-    /// Acquires the exclusive index lock. Blocking.
+    /// Acquires the exclusive lock on the index of installed models. Blocking.
     pub(super) fn lock_index(&self) -> Result<File, ModelStoreError> {
         let path = self.dir.join(LOCK_FILE);
         let file = OpenOptions::new()
@@ -108,8 +108,9 @@ impl ModelStore {
         Ok(private_file::write(&self.dir, INDEX_FILE, index.to_json().as_bytes())?)
     }
 
-    /// Deletes blobs and snapshots that the index does not reference, and returns the bytes freed. A blob in use is
-    /// unlinked too; its space is freed when its process exits. The caller must hold the index lock.
+    /// Deletes the model files (blobs) and symlink directories (snapshots) that the model index does not reference, and
+    /// returns the bytes freed. A blob in use is unlinked too; its space is freed when its process exits. The caller
+    /// must hold the index lock.
     pub(super) fn collect_garbage(&self, index: &ModelIndex) -> Result<u64, ModelStoreError> {
         let dir = self.blobs_dir();
         let entries = fs::read_dir(&dir).map_err(|source| ModelStoreError::io(&dir, source))?;
@@ -269,7 +270,7 @@ impl ModelStore {
         Ok(())
     }
 
-    /// Applies `change` to all records with the same content as `reference`, and writes the index if it changed.
+    /// Applies `change` to all installed models with the same content as `reference`, and writes the index if it changed.
     pub(super) fn update_same_content_records(
         &self,
         reference: &ModelRecord,

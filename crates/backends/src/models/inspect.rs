@@ -18,7 +18,7 @@ pub struct GgufHeaderSummary {
 }
 
 /// Reads and validates the header of the model at `path` in a child process, with the same checks as loading. If
-/// `has_llama_server`, variants of a known architecture are accepted and left to llama.cpp.
+/// `has_llama_server`, variants of a known architecture that only llama.cpp can run are accepted too.
 ///
 /// # Errors
 /// The reason why no engine can run the model.

@@ -62,7 +62,8 @@ impl ModelStore {
             .sum()
     }
 
-    /// Lists installed models sorted by name, then unfinished pulls, cached models, and the rest of `catalogue`.
+    /// Lists installed models sorted by name, then unfinished pulls, models in other applications' caches, and the rest
+    /// of `catalogue`.
     ///
     /// # Errors
     /// When the index cannot be read.

@@ -57,7 +57,7 @@ pub(super) struct PartialFile {
     bytes: u64,
     /// File size at the last check of free disk space, in bytes.
     bytes_at_space_check: u64,
-    /// `ETag` of the version that the downloaded bytes belong to.
+    /// `ETag` of the remote file version that the downloaded bytes belong to.
     etag: Option<String>,
     /// Whether the file contains bytes from an earlier download attempt.
     pub(super) is_resumed: bool,

@@ -54,7 +54,7 @@ pub trait PeerModelSource: Debug + Send + Sync {
 #[derive(Clone, Debug)]
 pub(super) struct FileToDownload {
     pub(super) blob: Blob,
-    /// Download URL; `None` if the file is available only locally or from a peer.
+    /// Download URL; `None` if the file is available only on this machine or from a peer.
     pub(super) url: Option<Url>,
 }
 
@@ -321,7 +321,8 @@ impl PullPlan {
         .validated()
     }
 
-    /// Validates the sizes and number of the files. Rejects duplicates, which would deadlock on their own lock.
+    /// Validates the sizes and number of the plan's files. Rejects a file listed twice, whose second download would
+    /// wait forever for the file lock of the first.
     fn validated(self) -> Result<Self, ModelStoreError> {
         let valid = self.files.iter().filter(|file| (1..=BYTES_MAX).contains(&file.blob.bytes));
         let distinct: BTreeSet<_> = valid.map(|file| file.blob.sha256).collect();

@@ -41,7 +41,7 @@ fn model_tuning_key(model: &ScannedModel) -> String {
 }
 
 impl SpeculativeDecodingAllowlist {
-    /// Reads the results stored in `data_dir`; empty if they are missing or unreadable.
+    /// Reads the speculative decoding benchmark results stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(SPECULATION_FILE)).unwrap_or_default())
             .unwrap_or_default()
@@ -77,7 +77,7 @@ impl SpeculativeDecodingAllowlist {
 
 const ENGINES_FILE: &str = "engine-speeds.json";
 
-/// Maximum stored engine speed measurements. When it is reached, all are discarded.
+/// Maximum stored engine speed measurements. At this limit, all measurements are discarded.
 const MEASUREMENTS_MAX: usize = 1024;
 
 /// Number of tokens generated to measure an engine's speed.
@@ -98,7 +98,7 @@ pub struct PrefillDecodeSecondsPerToken {
 }
 
 impl EngineBreakEvenPromptLengths {
-    /// Reads the measurements stored in `data_dir`; empty if they are missing or unreadable.
+    /// Reads the break-even prompt lengths stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(ENGINES_FILE)).unwrap_or_default())
             .unwrap_or_default()
@@ -140,8 +140,8 @@ impl EngineBreakEvenPromptLengths {
 
 impl PrefillDecodeSecondsPerToken {
     /// Returns the prompt length in tokens below which the built-in engine (`self`) finishes a typical answer sooner
-    /// than llama.cpp (`server`). The built-in engine has no prompt cache, so it prefills the whole prompt on every
-    /// turn.
+    /// than llama.cpp (`server`). The built-in engine has no prompt cache, so it prefills the whole prompt for every
+    /// request.
     pub fn break_even_prompt_tokens(self, server: Self) -> usize {
         if server.decode < self.decode * SPEEDUP_MIN {
             return 0;

@@ -46,7 +46,7 @@ impl ModelStore {
     }
 
     /// Verifies that the model at `path`, whose weights have this `digest`, is what was installed, and returns the hex
-    /// SHA-256 of the files that it was converted from. Paths outside the store always pass.
+    /// SHA-256 of the files that it was converted from. Paths outside the model store always pass.
     ///
     /// # Errors
     /// A description of the damage, with the command that repairs it.
@@ -73,7 +73,9 @@ impl ModelStore {
             .map_err(|error| error.to_string())?
         {
             FileIntegrityStatus::Ok => {
-                return Err("the model's files changed while they were being read".to_owned());
+                return Err(
+                    "model verification failed: its files changed while being read".to_owned()
+                );
             }
             FileIntegrityStatus::Damaged { reason } => reason,
             FileIntegrityStatus::Missing => "a file of the model is missing".to_owned(),

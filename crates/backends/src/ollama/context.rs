@@ -31,7 +31,7 @@ struct ModelContextWindow {
     is_requested: bool,
 }
 
-/// Whether `error` is Ollama's rejection of a request that exceeds the loaded context. It includes no token counts.
+/// Whether `error` is Ollama's rejection of a request that exceeds the loaded context. That error includes no token counts.
 pub(super) fn is_context_overflow(error: &ServerError) -> bool {
     let (ServerError::Rejected { reason, .. } | ServerError::Refused(reason)) = error else {
         return false;
@@ -75,7 +75,7 @@ impl ModelContextSizes {
     }
 
     /// Whether to ask Ollama for the model's loaded context size before choosing `num_ctx`, since the operator may have
-    /// configured a large one.
+    /// configured a large context.
     pub(super) fn needs_refresh(&self, model: &str, required_tokens: usize) -> bool {
         required_tokens > DEFAULT_TOKENS
             && self.get(model).running.is_none_or(|running| running < required_tokens)

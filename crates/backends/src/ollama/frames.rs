@@ -41,7 +41,7 @@ pub enum OllamaStreamError {
     #[error("invalid frame in Ollama's JSON stream: {0}")]
     Invalid(String),
     /// A line or the accumulated text exceeds its size limit.
-    #[error("{what} exceeds {bytes_max} bytes")]
+    #[error("{what} in Ollama's response stream exceeds {bytes_max} bytes")]
     TooLong {
         /// Name of the part of the response (a line or the accumulated text) that exceeds the limit.
         what: &'static str,

@@ -71,9 +71,9 @@ pub(crate) struct ResponsePostprocessOptions {
     pub(crate) prefill: String,
     /// Whether the whole text is a tool call, to be parsed by [`ToolCall::parse_constrained_output`].
     pub(crate) is_tool_call: bool,
-    /// Whether to return the text of each chunk, which llama.cpp sends token by token.
+    /// Whether to record the text of each generated token; llama.cpp sends one token per chunk.
     pub(crate) records_tokens: bool,
-    /// Stop strings that the node matches instead of the server.
+    /// Stop strings that the node detects itself, rather than sending them to the server.
     pub(crate) stop: Vec<String>,
 }
 
@@ -305,8 +305,8 @@ fn answer_too_long_error() -> ServerError {
     ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes"))
 }
 
-/// Maximum length, in bytes, of an assistant prefill that is too short to detect an echo. Some servers repeat the
-/// prefill in their first chunk; up to this length, an identical chunk is treated as new text (`1` after `1`).
+/// Length in bytes up to which an assistant prefill is not checked for being echoed by the server. Some servers repeat
+/// the prefill in their first chunk; up to this length, an identical chunk is treated as new text (`1` after `1`).
 const AMBIGUOUS_PREFILL_BYTES_MAX: usize = 4;
 
 /// Removes the assistant prefill `prefill` from the first non-empty `text` if the server echoed it, and clears `prefill`.
@@ -380,10 +380,10 @@ pub(super) const fn endpoint_path(kind: InferenceRequestKind) -> &'static str {
 /// Request field for chat template variables in llama.cpp, vLLM and SGLang.
 pub(crate) const TEMPLATE_ARGUMENTS: &str = "chat_template_kwargs";
 
-/// Message fields for reasoning: first that of llama.cpp and DeepSeek, then that of vLLM, Ollama and OpenRouter.
+/// Names of a message's reasoning field: the first for llama.cpp and DeepSeek, the second for vLLM, Ollama and OpenRouter.
 const REASONING_KEYS: [&str; 2] = ["reasoning_content", "reasoning"];
 
-/// Minimum `top_p` sent. vLLM rejects 0, and this value also keeps only the most likely token.
+/// Minimum `top_p` sent. vLLM rejects 0; like 0, this value keeps only the most likely token.
 const TOP_P_MIN: f64 = 1e-6;
 
 /// Optional request fields that a server may reject. Each entry is a substring to look for in the error message, and
@@ -475,7 +475,7 @@ pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<S
     }
 }
 
-/// Sets llama.cpp's sampler chain to that of the built-in engine, and the penalties that `body` lacks to neutral.
+/// Makes llama.cpp use the built-in engine's sampler chain, and sets penalties missing from `body` to neutral values.
 pub(super) fn set_fixed_sampler_chain(body: &mut Map<String, Value>) {
     for (name, value) in [
         ("samplers", json!(["penalties", "top_k", "top_p", "min_p", "temperature"])),

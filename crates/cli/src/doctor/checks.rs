@@ -21,7 +21,7 @@ use super::{DoctorFinding, format_bytes};
 use crate::client::NodeConnectionOptions;
 use crate::trust;
 
-/// File descriptors needed besides those of connections: store, logs, models and model server.
+/// File descriptors needed besides those of HTTP connections: for the database, logs, models and model server.
 const RESERVED_FDS: u64 = 128;
 /// Recommended free disk space above `store.free_bytes_min`, in bytes. With less, a node may reach that limit within
 /// days.
@@ -251,7 +251,7 @@ fn newest_file(dir: &Path) -> Option<(std::path::PathBuf, SystemTime)> {
     written.max_by_key(|(_, written)| *written)
 }
 
-/// Checks the health of the running node, or the port if none is running. Also returns the node's PID.
+/// Checks the running node's health or, if no node is running, that its HTTP port is available. Also returns the node's PID.
 pub(super) async fn check_running_node(
     config: &Config,
     target: &NodeConnectionOptions,
@@ -302,7 +302,7 @@ pub(super) async fn check_running_node(
     (vec![finding], pid)
 }
 
-/// Checks that the configured address can be bound.
+/// Checks that the configured HTTP listen address can be bound.
 fn check_port(config: &Config) -> DoctorFinding {
     let (check, address) = ("port", SocketAddr::new(config.http.host, config.http.port));
     match TcpListener::bind(address) {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::DoctorFinding;
 use crate::show::format_json_for_terminal;
 
-/// Maximum clock skew between peers. Envelopes from a node with a larger skew are rejected.
+/// Maximum clock skew between peers, in milliseconds. Envelopes from a node with a larger skew are rejected.
 const CLOCK_SKEW_MS_MAX: u64 = bizra_proof::envelope::verify::FUTURE_MS_MAX.unsigned_abs();
 
 /// Derives the network check results from the response of `GET /federation/status`.

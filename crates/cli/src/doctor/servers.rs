@@ -39,7 +39,7 @@ pub(super) async fn probe_model_servers(config: &InferenceConfig) -> Vec<ProbedM
     join_all(ConfiguredServer::all_from_config(config).into_iter().map(look)).await
 }
 
-/// Whether a server of the local tier is reachable and has at least one model.
+/// Whether a separate model server of the `local` tier, such as Ollama, is reachable and has at least one model.
 pub(super) fn has_local_tier_models(servers: &[ProbedModelServer]) -> bool {
     servers.iter().any(|server| {
         server.is_local_tier() && matches!(server.status, ServerProbeStatus::Reachable(1..))

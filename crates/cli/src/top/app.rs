@@ -110,7 +110,7 @@ pub(super) struct Dashboard {
     pub(super) model: Option<String>,
     /// Scroll offset of the chat, in lines from the bottom.
     pub(super) chat_scroll: usize,
-    /// Scroll offset of the log, in lines from the bottom.
+    /// Scroll offset of the event log view, in lines from the bottom.
     pub(super) log_scroll: usize,
     /// Node events, newest first.
     pub(super) events: VecDeque<Value>,
@@ -182,7 +182,7 @@ impl Dashboard {
         self.tree.replace_actors(actors, now.duration_since(before.unwrap_or(now)));
     }
 
-    /// Shows the result of a fault injection, or prompts for the token if that was rejected.
+    /// Shows the result of a fault injection, or prompts for the API token if authentication failed.
     pub(super) fn show_fault_injection_outcome(
         &mut self,
         actor: String,
@@ -290,7 +290,7 @@ impl Dashboard {
         self.tree.search = input.text.to_lowercase();
     }
 
-    /// Handles a key in the actors view. Returns `false` if the key is not bound there.
+    /// Handles a key press in the actors view. Returns `false` if the key is not bound there.
     fn handle_actors_key(&mut self, key: KeyEvent, is_ctrl_pressed: bool) -> bool {
         let rows = self.tree.rows();
         let at = rows.iter().position(|row| row.actor.name == self.selected).unwrap_or_default();

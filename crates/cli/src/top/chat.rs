@@ -125,7 +125,8 @@ fn is_nonempty_and_not_failed(answer: &ChatEntry) -> bool {
     !answer.text.is_empty() && !matches!(answer.status, ChatAnswerStatus::Failed(_))
 }
 
-/// Verifies an answer's proof locally. Returns a summary line and whether the proof is valid for `text`.
+/// Verifies the signed envelope in `proof` without asking the node. Returns a summary line and whether the envelope is
+/// valid for the answer `text`.
 fn verify_answer_proof(proof: &Value, text: &str, now: Timestamp) -> (String, bool) {
     let envelope = &proof["envelope"];
     let bytes = envelope.to_string();

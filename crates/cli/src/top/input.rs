@@ -4,7 +4,7 @@ use bizra_terminal::printable;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use ratatui::text::Span;
 
-/// Maximum length of the input, enough for a pasted page.
+/// Maximum length of a text field's content, in bytes; enough for a pasted page.
 const BYTES_MAX: usize = 64 << 10;
 
 /// Editable line of text with a cursor.

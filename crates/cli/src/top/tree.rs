@@ -53,7 +53,7 @@ pub(super) enum ActorSortOrder {
     #[default]
     Start,
     Name,
-    /// Deepest mailbox first.
+    /// Actor with the most queued messages first.
     Queue,
     /// Highest message rate first.
     Rate,
@@ -100,7 +100,7 @@ pub(super) struct ActorTreeView {
 }
 
 impl ActorTreeView {
-    /// Replaces the actors and computes their message rates over `elapsed`, the time since the last update.
+    /// Replaces the displayed actors and computes their message rates over `elapsed`, the time since the last update.
     pub(super) fn replace_actors(&mut self, mut actors: Vec<ActorTreeNode>, elapsed: Duration) {
         nest_processes_under_actors(&mut actors);
         let before = handled_message_counts(&self.actors);
@@ -181,7 +181,7 @@ fn nest_processes_under_actors(actors: &mut [ActorTreeNode]) {
     }
 }
 
-/// Returns the maximum of `value` over an actor's subtree, so that a group sorts by its busiest member.
+/// Returns the maximum of `value` over an actor's subtree, so that a group sorts by its busiest actor.
 fn subtree_max(actor: &ActorTreeNode, value: &dyn Fn(&ActorTreeNode) -> u64) -> u64 {
     let below = actor.children.iter().map(|it| subtree_max(it, value));
     below.fold(value(actor), u64::max)

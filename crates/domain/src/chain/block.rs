@@ -16,9 +16,10 @@ use super::{
 use crate::federation::{PatternProposal, ProposalOutcome, RecordedProposal};
 use crate::gossip::roster::MEMBERS_MAX;
 
-/// Maximum size of a transaction in bytes; fits the largest proposal with its receipt.
+/// Maximum size of a transaction in bytes; fits the largest pattern proposal with its gate receipt.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 96 << 10;
-/// Maximum size in bytes of a proposed pattern's gate receipt (the guardrail verdicts), which is itself not inspected.
+/// Maximum size in bytes of a proposed pattern's gate receipt (the guardrail verdicts). Limited because no gate inspects
+/// the receipt itself.
 const RECEIPT_BYTES_MAX: usize = 8 << 10;
 /// Maximum JSON nesting depth of a transaction, with headroom for the documents that embed it.
 const DEPTH_MAX: usize = 16;
@@ -57,7 +58,7 @@ impl From<&RecordedProposal> for SignedPatternProposal {
 }
 
 impl SignedPatternProposal {
-    /// Parses the proposal.
+    /// Parses and validates the pattern proposal, without verifying its signature.
     ///
     /// # Errors
     /// When the proposal is invalid, or carries data that gates would not inspect.
@@ -77,7 +78,7 @@ impl SignedPatternProposal {
     /// Verifies the proposer's signature and gate verdicts, and returns the proposal as an undecided record.
     ///
     /// # Errors
-    /// When the proposer's signature is invalid, or the receipt is not a pass under this constitution.
+    /// When the proposer's signature is invalid, or the gate receipt does not show a pass under `constitution`.
     pub fn to_verified_record(&self, constitution: Digest) -> Result<RecordedProposal, ChainError> {
         format_timestamp(self.at_ms).ok_or(ChainError::Malformed)?;
         let record = RecordedProposal {
@@ -118,7 +119,7 @@ pub enum TransactionPayload {
 
 /// A chain operation, signed by a validator for inclusion at one block height.
 ///
-/// If that block omits it, the author signs it again for the next. This prevents replay without tracking old
+/// If that block omits it, the author signs it again for the next. This prevents replay attacks, with no need to track old
 /// transactions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -203,7 +204,7 @@ pub struct BlockHeader {
     pub constitution: Digest,
     /// SHA-256 of the block's transactions as canonical JSON.
     pub body: Digest,
-    /// Ids of the block's proposals, so that a commit can be proven without the body.
+    /// Ids of the block's pattern proposals, so that their commit can be proven without the block body.
     pub proposals: Vec<String>,
 }
 

@@ -37,7 +37,7 @@ pub enum ProposalOutcome {
 /// A stored pattern proposal with its proposer, gate verdicts and consensus outcome.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RecordedProposal {
-    /// The proposal, without its content if that was rejected.
+    /// The pattern proposal. Its text is omitted if the text was rejected.
     pub proposal: PatternProposal,
     /// Public key of the proposer.
     pub proposer: PublicKey,
@@ -59,23 +59,25 @@ pub enum ProposalRecordError {
     /// The record is malformed.
     #[error("invalid proposal record: {0}")]
     Malformed(String),
-    /// The id does not match the proposal.
+    /// The record's `proposal_id` is not the digest of its proposal.
     #[error("proposal_id is not the digest of the proposal")]
     Id,
     /// The proposer's signature is invalid.
-    #[error("the proposer did not sign this proposal")]
+    #[error("the proposer's signature on the proposal is invalid")]
     Proposer,
     /// The gate verdicts in the record show a failure, or belong to a different input or constitution.
-    #[error("the gates did not pass this proposal under this constitution")]
+    #[error(
+        "the gate receipt does not show that the proposal passed under the record's constitution"
+    )]
     Gates,
-    /// The certificate is for another proposal.
+    /// The record's commit certificate is for a different proposal.
     #[error("the commit certificate is for a different proposal than the record")]
     OtherProposal,
     /// The commit certificate names another constitution (gate configuration) than the record.
     #[error("the commit certificate and the proposal record name different constitutions")]
     OtherConstitution,
     /// The certificate of the consensus decision is invalid.
-    #[error("invalid certificate: {0}")]
+    #[error("invalid consensus decision certificate: {0}")]
     Certificate(#[from] SignedDecisionError),
     /// The block's commit certificate is invalid.
     #[error("invalid block: {0}")]
@@ -89,7 +91,7 @@ pub enum ProposalRecordError {
 /// read back.
 ///
 /// # Errors
-/// None: receipts have a canonical form.
+/// Never fails in practice: every gate receipt has a canonical JSON form.
 pub fn canonicalize_gate_receipt(receipt: &GateCheckReceipt) -> Result<Value, JsonError> {
     json::parse(&json::to_canonical_bytes(&receipt.to_json())?)
 }
@@ -150,7 +152,7 @@ impl RecordedProposal {
         }
     }
 
-    /// Summary as JSON, without the embedding, the content, the receipt and the certificate.
+    /// Summary as JSON, without the embedding, the pattern's text, the gate receipt and the commit certificate.
     pub fn summary_json(&self) -> Value {
         let proposal = self.proposal.to_json();
         let (code, reason) = match &self.outcome {

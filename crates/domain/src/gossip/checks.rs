@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::inference::check::REFUSAL_LOG_RATIO;
 
-/// Most that one answer adds to a peer's suspicion score.
+/// Maximum increase of a peer's suspicion score from one spot-checked answer.
 const EVIDENCE_MAX: f64 = 4.0;
-/// Most that one answer subtracts from a peer's suspicion score.
+/// Maximum decrease of a peer's suspicion score from one spot-checked answer.
 const CREDIT_MAX: f64 = 1.0;
 /// Suspicion score at which a peer is flagged as not running the model that it claims.
 const FLAG_THRESHOLD: f64 = 16.0;
@@ -29,20 +29,20 @@ const FLAG_THRESHOLD: f64 = 16.0;
 /// peer is verified too.
 const FIRST_CHECKS: u64 = 10;
 
-/// Fraction of a peer's answers that are spot-checked (verified with a local model) after its first [`FIRST_CHECKS`]
-/// answers.
+/// Fraction of a peer's answers that are spot-checked (verified with this node's copy of the model) after its first
+/// [`FIRST_CHECKS`] answers.
 const SAMPLE_RATE: f64 = 0.1;
 
-/// Number of a peer's failed answers that are remembered, so that a repeated one counts once.
+/// Number of a peer's answers that are remembered after failing a spot check, so that a repeated answer counts once.
 const COUNTED_MAX: usize = 16;
 
-/// Maximum size of a bundle retained as evidence, in bytes.
+/// Maximum size of a bundle (a signed answer with its proofs) kept as evidence of a failed spot check, in bytes.
 const EVIDENCE_BYTES_MAX: usize = 64 << 10;
 
 /// Results of spot-checking whether one peer's answers come from the model that it claims.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PeerSpotCheckHistory {
-    /// Number of answers checked.
+    /// Number of the peer's answers that were spot-checked.
     pub checked: u64,
     /// Number of answers that the named model did not generate.
     pub mismatched: u64,
@@ -75,13 +75,15 @@ impl PeerSpotCheckHistory {
         1.0 - self.suspicion.min(FLAG_THRESHOLD) / FLAG_THRESHOLD
     }
 
-    /// Whether to check the next answer. `random_fraction` is a random number from 0 to 1, which makes checks unpredictable.
+    /// Whether to spot-check the peer's next answer. `random_fraction` is a random number from 0 to 1, which makes checks
+    /// unpredictable.
     pub fn should_check_next(&self, random_fraction: f64) -> bool {
         let is_suspect = self.suspicion >= CREDIT_MAX && !self.is_flagged();
         is_suspect || self.checked < FIRST_CHECKS || random_fraction < SAMPLE_RATE
     }
 
-    /// Records the log-likelihood ratio of a spot-checked answer, which is positive if it speaks against the peer.
+    /// Records the log-likelihood ratio of a spot-checked answer, which is positive if the answer suggests that the peer
+    /// did not run the claimed model.
     ///
     /// `digest` identifies the answer and its prompt, so that a repeated mismatch counts once. `bundle` proves who
     /// produced the answer.

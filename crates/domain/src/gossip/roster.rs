@@ -26,7 +26,7 @@ const ENTRIES_MAX: usize = 64;
 /// Maximum number of addresses per member.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// Maximum length of an address or a peer id.
+/// Maximum length of an address or a peer id, in characters.
 const ADDRESS_CHARS_MAX: usize = 160;
 
 /// Prefix of the 32-byte Ed25519 key in a peer id (<https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md>).
@@ -140,7 +140,7 @@ pub fn is_member_id(text: &str) -> bool {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberRole {
-    /// Uses and offers models.
+    /// An ordinary member, which uses and offers models but cannot invite or remove other members.
     #[default]
     Member,
     /// A member that may also invite and remove other members.
@@ -168,7 +168,7 @@ pub struct RosterEntry {
 }
 
 impl RosterEntry {
-    /// Whether this is a current member that may invite and remove.
+    /// Whether this is a current member that may invite and remove other members.
     pub fn is_admin(&self) -> bool {
         self.is_member && self.role != Some(MemberRole::Member)
     }
@@ -197,7 +197,7 @@ impl RosterEntry {
     }
 }
 
-/// A membership change caused by a merge.
+/// A membership change caused by merging a peer's roster (member list) into this node's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RosterChange {
     /// A node joined the federation.
@@ -362,7 +362,7 @@ impl Roster {
         if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }
     }
 
-    /// Merges the entries sent by the member `from`.
+    /// Merges the roster entries sent by the member `from` into this roster.
     ///
     /// Skips entries that no admin vouches for, and entries that a former member made after its removal.
     pub fn merge(&mut self, mut entries: Vec<RosterEntry>, from: &str) -> Vec<RosterChange> {

@@ -49,7 +49,7 @@ pub struct Invitation {
     /// Expiry, in Unix milliseconds.
     #[serde(rename = "e")]
     pub expires_ms: i64,
-    /// Id of the genesis document, if the federation has one. The joining node accepts no other.
+    /// Id of the genesis document, if the federation has one. The joining node accepts no other genesis document.
     #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
     pub genesis: Option<Digest>,
 }
@@ -183,8 +183,8 @@ impl From<ModelInfo> for SharedModel {
 /// An inference request sent to a peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerInferenceRequest {
-    /// Id for the answer's envelope: 32 random hex digits chosen by the requester, so that no older proof can be
-    /// replayed.
+    /// Id for the answer's envelope: 32 random hex digits chosen by the requester, so that the peer cannot reuse an older
+    /// signed answer.
     pub envelope_id: String,
     /// The inference request.
     pub request: RawInferenceRequest,
@@ -209,7 +209,7 @@ pub enum PeerInferenceChunk {
     Text(String),
     /// The next chunk of reasoning.
     Thought(String),
-    /// The model that produces the following chunks.
+    /// Identifies the model and inference engine that produce the following chunks.
     Producer(ModelAndEngineId),
     /// Keep-alive message, sent every [`WORK_HEARTBEAT`] whether or not the model makes progress.
     Heartbeat,
@@ -227,7 +227,7 @@ pub enum PeerInferenceChunk {
 pub enum ModelCopyRequest {
     /// Requests the metadata of the installed model with this name.
     Record(String),
-    /// A file of an installed model.
+    /// Requests a file of an installed model.
     File {
         /// Digest of the file.
         sha256: Sha256,

@@ -33,7 +33,7 @@ pub enum AdmissionOutcome {
     Queued {
         /// Ticket of this request.
         ticket: QueueTicket,
-        /// The displaced request: the newest one of the client with the longest queue.
+        /// Request that was evicted from the full queue, if any: the newest request of the client with the most queued requests.
         evicted: Option<QueueTicket>,
     },
     /// The request is rejected: it would miss its deadline, or the queue is full.
@@ -49,7 +49,7 @@ pub struct AdmissionController {
     rules: AdmissionLimits,
     running: usize,
     waiting: usize,
-    /// Per-client queues, in round-robin order. None is empty.
+    /// Per-client queues of waiting requests, in round-robin order. Every queue holds at least one request.
     turns: VecDeque<(ClientIdentity, VecDeque<QueueTicket>)>,
     /// Moving average of the service time, in seconds; `None` before the first sample.
     service_s: Option<f64>,
@@ -99,7 +99,7 @@ impl AdmissionController {
         AdmissionOutcome::Queued { ticket, evicted: instead_of }
     }
 
-    /// Releases the slot of a running request, and returns the queued request that starts in its place.
+    /// Marks a running request as finished, and returns the queued request that starts in its place.
     ///
     /// `service_time` is the service time of a successful request, which updates the wait estimate.
     pub fn release(
@@ -164,8 +164,7 @@ impl AdmissionController {
         self.waiting
     }
 
-    /// Returns the load: running plus queued requests, divided by the number of slots. At 1 or more, a new request
-    /// waits.
+    /// Returns the load: running plus queued requests, divided by the concurrency limit. At 1 or more, a new request waits.
     pub fn load_factor(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "queues are far shorter than 2^52")]
         let load = (self.running + self.waiting) as f64 / self.rules.parallel.max(1) as f64;

@@ -6,10 +6,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::ChatMessage;
 
-/// Maximum number of tracked conversations; more than the prompt caches of one node's servers hold.
+/// Maximum number of conversations tracked for session affinity. A node's model servers cache the prompts of fewer than this.
 const CONVERSATIONS_MAX: usize = 4096;
 
-/// Hash of the start of a conversation, which all its turns share.
+/// Hash of the start of a conversation, which is the same for every request in that conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConversationPrefixHash(u64);
 

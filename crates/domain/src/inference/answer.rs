@@ -41,7 +41,7 @@ pub enum ServerError {
         /// Context length, in tokens.
         context: usize,
     },
-    /// The request was stopped because the KV cache is full. It can be resumed.
+    /// Generation was preempted because the KV cache is full. The request can be resumed later.
     #[error("ran out of KV cache")]
     Preempted,
     /// This server cannot resume an interrupted answer; holds the reason.
@@ -71,8 +71,7 @@ pub enum ServerError {
 pub enum GenerationEvent {
     /// Number of prompt tokens. Precedes all other events, and repeats whenever the server recounts.
     Prompt(usize),
-    /// Number of tokens in the already generated text that the request continues. They are included in the prompt
-    /// tokens.
+    /// Number of tokens in the partial answer that the request resumes. The prompt token count includes them.
     Prefix(usize),
     /// A chunk of reasoning; never empty.
     Thought(String),
@@ -105,7 +104,7 @@ pub struct GenerationEndEvent {
     pub stop_sequence: Option<String>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
-    /// Text of each generated token, if a node's own engine followed a schema.
+    /// Text of each generated token, if one of the node's own engines generated output constrained by a JSON schema.
     pub token_texts: Vec<String>,
     /// Model name in a server's response.
     pub model: Option<String>,

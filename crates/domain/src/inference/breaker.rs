@@ -11,7 +11,7 @@ use crate::inference::BackendHealthSignal;
 /// Maximum number of outcomes in a breaker's sliding window; the oldest are dropped first.
 const OUTCOMES_MAX: usize = 256;
 
-/// Maximum number of breakers per node; there are few endpoints and few requested models.
+/// Maximum number of circuit breakers per node. Each covers one backend and model, and a node uses few of either.
 pub const BREAKERS_MAX: usize = 256;
 
 /// Thresholds and open periods of a circuit breaker.
@@ -25,7 +25,7 @@ pub struct CircuitBreakerPolicy {
     pub window: Duration,
     /// Consecutive failures at which the breaker opens, regardless of `calls_min`.
     pub consecutive_failures: u32,
-    /// Initial open period, which doubles with every failed probe.
+    /// Time for which the circuit breaker first stays open. Doubles with every failed trial call in the half-open state.
     pub open: Duration,
     /// Maximum time that the circuit breaker stays open.
     pub open_max: Duration,
@@ -35,8 +35,8 @@ impl Default for CircuitBreakerPolicy {
     /// Returns the defaults: the breaker opens after five consecutive failures, or when half of at least 20 calls in 30
     /// seconds fail.
     ///
-    /// A healthy backend is unlikely to do either. The breaker stays open for 30 seconds, which covers a restart, and
-    /// for at most five minutes.
+    /// A healthy backend is unlikely to reach either threshold. The breaker first stays open for 30 seconds, enough for a
+    /// backend to restart, and for up to five minutes after repeated failures.
     fn default() -> Self {
         Self {
             failed_percent: 50,
@@ -213,7 +213,7 @@ impl Breaker {
     }
 }
 
-/// Key of a circuit breaker: the endpoint's index, and the model if the request named one.
+/// Map key of a circuit breaker: the index of the backend (endpoint), and the model name if the request named one.
 type BreakerKey = (usize, Option<String>);
 
 /// All circuit breakers of a node: at most [`BREAKERS_MAX`], plus one per endpoint.
@@ -233,7 +233,7 @@ pub struct KeyedBreakerPermit {
 }
 
 impl CircuitBreakerRegistry {
-    /// Creates an empty set; breakers are created closed, on first use.
+    /// Creates an empty registry. Each circuit breaker is created on first use, in the closed state.
     pub fn new(rules: CircuitBreakerPolicy) -> Self {
         Self { rules, breakers: HashMap::new() }
     }

@@ -19,10 +19,11 @@ pub const STALLS_MAX: usize = 4;
 /// envelope.
 const PARTS_MAX: usize = 256;
 
-/// Missed [heartbeats](crate::gossip::wire::WORK_HEARTBEAT) after which a member's stream fails over: 3 to 50.
+/// Missed [heartbeats](crate::gossip::wire::WORK_HEARTBEAT) after which an answer streamed by a federation member fails
+/// over to another backend: 3 to 50.
 ///
-/// QUIC reports a crash only after seconds. A false alarm costs a prefill of `prompt_tokens` on the other machine, so
-/// the wait grows with the prompt, by a fifth of that prefill at 2,000 tokens a second.
+/// QUIC takes seconds to report a crash. A needless failover makes the new backend prefill `prompt_tokens` again, so the
+/// wait grows with the prompt, by a fifth of that prefill time (assuming 2,000 tokens per second).
 pub fn heartbeats_missed_max(prompt_tokens: usize) -> u32 {
     3 + (prompt_tokens / 1000).min(47) as u32
 }
@@ -85,7 +86,7 @@ impl AnswerPrefix {
         }
     }
 
-    /// Unsalted digest of text and reasoning, as earlier versions signed it for a continuation.
+    /// Unsalted digest of the partial answer's text and reasoning, which earlier bizra versions signed when resuming an answer.
     pub fn digest(&self) -> Digest {
         let Self { text, thoughts, .. } = self;
         let named = format!("inference-prefix-v1:{}:{thoughts}{text}", thoughts.len());
@@ -125,13 +126,13 @@ impl InferenceRequest {
             || self.form == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
     }
 
-    /// Whether the answer is generated text for which random numbers may be drawn.
+    /// Whether the request generates text with random sampling, that is, its temperature is not set to 0.
     pub fn is_sampled(&self) -> bool {
         let is_text = self.form != InferenceRequestKind::Decision && !self.form.is_encoder_task();
         is_text && self.sampling.temperature != Some(0.0)
     }
 
-    /// Whether a replay is likely to give the same tokens: sampling is greedy or seeded.
+    /// Whether running the request again is likely to give the same tokens: sampling is greedy or seeded.
     pub fn is_deterministic(&self) -> bool {
         self.sampling.temperature == Some(0.0) || self.sampling.seed.is_some()
     }
@@ -168,7 +169,8 @@ pub struct AlreadySentTextFilter {
 pub struct RegeneratedTextMismatch;
 
 impl AlreadySentTextFilter {
-    /// Creates a filter that requires the backend to regenerate all of `text` first, as in a replayed request.
+    /// Creates a filter that requires the backend to regenerate all of `text` first, as when a request is run again from
+    /// the start.
     pub fn require_repeat_of(text: &str) -> Self {
         Self { expected: text.to_owned(), matched: 0, is_required: true }
     }
@@ -182,7 +184,7 @@ impl AlreadySentTextFilter {
     /// Strips text that was already sent to the client from the start of the chunk `chunk`.
     ///
     /// # Errors
-    /// When `chunk` differs from required text.
+    /// When the backend must repeat the already sent text, and `chunk` differs from it.
     pub fn strip_already_sent(
         &mut self,
         mut chunk: String,
@@ -200,7 +202,7 @@ impl AlreadySentTextFilter {
     /// Stops filtering: the retried stream is not expected to repeat any more of the text that was already sent.
     ///
     /// # Errors
-    /// When required text is missing.
+    /// When the backend had to repeat the already sent text, but has not repeated all of it.
     pub fn finish(&mut self) -> Result<(), RegeneratedTextMismatch> {
         if self.is_required && self.matched < self.expected.len() {
             return Err(RegeneratedTextMismatch);
@@ -219,11 +221,11 @@ pub struct AnswerSegment {
     pub backend: String,
     /// Node id of the backend, if it is a federation member.
     pub node_id: Option<String>,
-    /// Model and engine that generated the part.
+    /// Model and engine that generated this segment of the answer.
     pub producer: ModelAndEngineId,
-    /// Length of the part's text, in UTF-8 bytes. The parts' texts concatenate to the answer.
+    /// Length of this segment's text, in UTF-8 bytes. The texts of all segments concatenate to the answer.
     pub text_bytes: usize,
-    /// Length of the part's reasoning, in UTF-8 bytes.
+    /// Length of this segment's reasoning, in UTF-8 bytes.
     pub reasoning_bytes: usize,
 }
 
@@ -273,7 +275,8 @@ impl StreamTranscript {
         &self.parts
     }
 
-    /// Whether `backend` is a candidate for continuing the answer. Without a model digest, only the original one is.
+    /// Whether `backend` is a candidate for continuing the answer. If the model's digest is unknown, only the backend
+    /// that began the answer is.
     pub fn can_continue_on(&self, backend: &str) -> bool {
         self.parts
             .first()

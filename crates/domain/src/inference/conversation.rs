@@ -25,8 +25,8 @@ pub enum InferenceRequestKind {
     Chat,
     /// Text completion of the raw prompt, without a template.
     Completion,
-    /// Typed questions for a decision model. The prompt is a JSON object with `state` and `questions`, and the answer a
-    /// JSON object with the probabilities, in the format of `/v1/systemone`.
+    /// Typed questions for a decision model (a classifier that generates no text). The prompt is a JSON object with
+    /// `state` and `questions`, and the answer a JSON object with the probabilities, in the format of `/v1/systemone`.
     Decision,
     /// Fill-in-the-middle: the answer is the text between the prompt and the request's suffix.
     Infill,
@@ -304,8 +304,8 @@ impl InferenceRequest {
         self.messages().any(|message| !message.images.is_empty())
     }
 
-    /// Replaces each image by a note, for a model without vision, and returns their number. Changes nothing
-    /// unless the request allows it.
+    /// Replaces each image by a text placeholder, for a model without vision, and returns the number of images replaced.
+    /// Changes nothing unless `may_omit_images` is set.
     pub fn omit_images(&mut self) -> usize {
         const NOTE: &str = "[Image left out: this model cannot read images.]";
         if !self.may_omit_images {

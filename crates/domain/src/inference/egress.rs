@@ -62,7 +62,8 @@ fn is_literal_apply_patch_command(command: &str) -> bool {
     end.is_some() && lines.next_back() == end && lines.all(|line| Some(line) != end)
 }
 
-/// Callback that edits one text in place. For a JSON value it also gets the object key.
+/// Callback that edits one string of a request in place. If the string is a value in a JSON object, the first argument is
+/// its field name.
 pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
 
 impl InferenceRequest {

@@ -48,7 +48,7 @@ pub const CAPABILITY_FIELDS: [&str; 11] = [
 /// Failure of a request at one backend.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    /// The backend is known to be down or has no model, so nothing was sent. The message includes a remedy.
+    /// The backend is known to be down or has no model, so the request was not sent to it. The message includes a remedy.
     #[error("{0}")]
     Unavailable(String),
     /// The model cannot be loaded, and a retry will not help. The message includes a remedy.
@@ -149,7 +149,7 @@ pub enum BackendHealthSignal {
     Healthy,
     /// The backend is at fault.
     Unhealthy,
-    /// No evidence: the request, the caller or this node is the cause.
+    /// The outcome says nothing about the backend's health: the request, the caller or this node caused the failure.
     None,
 }
 
@@ -177,8 +177,8 @@ impl BackendError {
 
     /// Classifies the error for the circuit breaker.
     ///
-    /// Status 429 and the caller's own deadline are not the backend's fault. Nor does a backend that is known to be
-    /// down count: it is probed separately, and requests to it already fail fast.
+    /// Status 429 and the caller's own deadline are not the backend's fault. Errors from a backend that is known to be
+    /// down are ignored too: it is health-checked separately, and requests to it already fail fast.
     pub const fn circuit_breaker_signal(&self) -> BackendHealthSignal {
         match self {
             Self::Unreachable(_)
@@ -207,7 +207,7 @@ impl BackendError {
 
     /// Whether the error is transient, so that the same backend may be retried if nothing was streamed yet.
     ///
-    /// Timeouts are not: the backend would repeat the same work just as slowly.
+    /// Timeouts are not retried: the backend would repeat the same work just as slowly.
     pub const fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable(_) | Self::RetryableStatus { .. })
     }
@@ -287,7 +287,7 @@ pub enum InferenceError {
     /// The request timed out.
     #[error("the request timed out")]
     Timeout,
-    /// A backend sent nothing for longer than its timeout. The text names the setting.
+    /// A backend sent nothing for longer than its timeout. The message names the configuration setting for that timeout.
     #[error("{0}")]
     Stalled(String),
     /// The caller cancelled the request.
@@ -311,8 +311,8 @@ pub enum InferenceError {
 }
 
 impl InferenceError {
-    /// Redacts the error for a key holder or a member: removes addresses, file paths, and models that are not in
-    /// `allowed` (`None` allows all).
+    /// Redacts the error for an API key holder or a federation member: removes addresses, file paths, and models that are
+    /// not in `allowed` (`None` allows all).
     #[must_use]
     pub fn without_internal_details(mut self, allowed: Option<&[String]>) -> Self {
         match &mut self {

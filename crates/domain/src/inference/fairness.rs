@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::rate::ClientIdentity;
 
-/// Factor by which all clients' past usage decays with each request. A client that had the node to itself thus yields
-/// to a newcomer for at most about twenty requests of similar size.
+/// Factor by which all clients' past usage decays with each request. After being the node's only user, a client is thus
+/// scheduled behind a new client for at most about twenty requests of similar size.
 const DECAY: f64 = 31.0 / 32.0;
 /// Number of requests after which an inactive client is evicted; its usage has decayed to nothing.
 const EVICT_AFTER_REQUESTS: u64 = 1024;
@@ -26,8 +26,8 @@ fn decay_factor(requests: u64) -> f64 {
 }
 
 impl RecentClientUsage {
-    /// Records a finished request. `cost` is the seconds for which it held a slot, divided by the backend's slot count
-    /// and by the client's priority.
+    /// Records a finished request. `cost` is its running time in seconds, divided by the backend's concurrency limit and
+    /// by the client's priority.
     pub fn record_request_cost(&mut self, client: ClientIdentity, backend: usize, cost: f64) {
         self.requests += 1;
         if self.requests.is_multiple_of(EVICT_AFTER_REQUESTS) {

@@ -11,10 +11,10 @@ use std::collections::VecDeque;
 /// Maximum number of preempted requests whose size is remembered for readmission.
 const PREEMPTED_MAX: usize = 64;
 
-/// A request for cache space. Sizes are in tokens.
+/// A request for space in an engine's KV cache. Sizes are in tokens.
 #[derive(Clone, Debug)]
 pub struct KvAllocationRequest {
-    /// Arrival time in any unit; earlier requests have priority. A preempted request returns with the same value.
+    /// Arrival time in any unit; earlier requests have priority. A preempted request keeps this value when it is queued again.
     pub arrival: i128,
     /// Owner id of the prompt cache: a cached prefix is reused only by requests with an equal salt.
     pub cache_salt: Option<String>,
@@ -32,7 +32,7 @@ pub struct KvAllocationRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SequenceId(u64);
 
-/// The slot in which an admitted sequence runs.
+/// The engine slot (one of the sequences that an engine decodes in parallel) assigned to an admitted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotAssignment {
     /// Index of the slot, from 0.
@@ -77,7 +77,7 @@ pub struct KvScheduler {
 }
 
 impl KvScheduler {
-    /// An empty cache of `capacity` tokens, shared by `slots` slots.
+    /// Creates a scheduler for an empty KV cache of `capacity` tokens, shared by up to `slots` concurrent requests.
     pub fn new(capacity: usize, slots: usize) -> Self {
         let slots = vec![CacheSlot::default(); slots.max(1)];
         Self { capacity, slots, sequences: Vec::new(), preempted: VecDeque::new(), clock: 0 }
@@ -111,7 +111,7 @@ impl KvScheduler {
         id
     }
 
-    /// The slot of a sequence; `None` while it waits.
+    /// Returns the engine slot assigned to a sequence; `None` while the sequence is queued.
     pub fn assignment(&self, id: SequenceId) -> Option<SlotAssignment> {
         self.sequences.iter().find(|it| it.id == id)?.assignment
     }
@@ -121,13 +121,14 @@ impl KvScheduler {
         self.sequences.iter().any(|it| it.id == id && it.is_stopping)
     }
 
-    /// Replaces the prompt length by the engine's count. Returns whether a sequence was preempted.
+    /// Sets a sequence's prompt length to the token count that the engine reported. Returns whether any sequence was
+    /// preempted because the KV cache is now over capacity.
     pub fn set_prompt_tokens(&mut self, id: SequenceId, tokens: usize) -> bool {
         self.update_sequence(id, |sequence| sequence.request.prompt_tokens = tokens);
         self.preempt_if_over_capacity()
     }
 
-    /// Counts one generated token. Returns whether a sequence was preempted.
+    /// Counts one generated token for a sequence. Returns whether any sequence was preempted because the KV cache is now full.
     pub fn record_generated_token(&mut self, id: SequenceId) -> bool {
         self.update_sequence(id, |sequence| sequence.generated += 1);
         self.preempt_if_over_capacity()

@@ -1,6 +1,6 @@
 //! Fits a model and its KV cache to main and GPU memory.
 
-/// Minimum automatically chosen context length, in tokens; less is of no use.
+/// Minimum automatically chosen context length, in tokens; a shorter context is too small for practical use.
 pub const CONTEXT_MIN: usize = 4096;
 
 /// Maximum automatically chosen context length, in tokens; enough for coding agents.
@@ -43,8 +43,8 @@ impl ModelMemoryBudget {
     /// Chooses a context length, in tokens, that fits in memory. `trained_context_tokens` is the model's training context length, and
     /// `kv_bytes_per_token` the KV cache size per token.
     ///
-    /// Weights that fit the GPU stay there whole, and the cache gets the rest. Otherwise the cache gets up to a quarter
-    /// of the memory that it is in, and llama.cpp offloads the layers that still fit.
+    /// If all weights fit in GPU memory, the KV cache gets the rest of it. Otherwise the KV cache gets up to a quarter of
+    /// GPU memory (of RAM without a GPU), and llama.cpp puts as many layers on the GPU as still fit.
     pub fn choose_context_length(
         self,
         weights_bytes: u64,

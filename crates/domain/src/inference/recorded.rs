@@ -13,7 +13,7 @@ use crate::inference::request::{RawInferenceRequest, RequestLimits};
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use crate::inference::{FinishReason, GenerationResult, InferenceRequest, SamplingParams};
 
-/// Payload fields with which earlier versions identified a request, besides `prompt_hash`.
+/// Envelope payload fields, besides `prompt_hash`, in which earlier bizra versions recorded unsalted hashes of a request.
 const UNSALTED_FIELDS: [&str; 6] =
     ["system_hash", "history_hash", "tools_hash", "format_hash", "suffix_hash", "prefix_hash"];
 
@@ -32,8 +32,8 @@ impl From<&SignedToolCall> for ToolCall {
 }
 
 impl InferenceRequest {
-    /// Returns the form in which an envelope records the `digest` of a result that depends on the question. Unsalted, it
-    /// would confirm a guess of the question.
+    /// Hashes `digest`, the digest of a result such as embeddings, with this request's salt, if any, for use in an
+    /// envelope. An unsalted digest would let a reader of the envelope confirm a guess of the model's input.
     pub fn salted_digest(&self, digest: &str) -> String {
         self.salt.map_or_else(|| digest.to_owned(), |salt| salt.hash(digest))
     }
@@ -123,8 +123,8 @@ impl InferenceRequest {
         (self.form != InferenceRequestKind::Chat).then(|| self.form.as_str().to_owned())
     }
 
-    /// Returns the `prompt_hash` and the other hashes of earlier versions, which their envelopes have and their nodes
-    /// expect.
+    /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as nodes that run an earlier
+    /// bizra version record and expect them in envelopes.
     fn legacy_unsalted_hashes(&self) -> (String, Map<String, Value>) {
         let hash = |text: &str| domain_separated_digest(text.as_bytes());
         let digests = [
@@ -262,8 +262,9 @@ impl InferenceRequest {
     }
 }
 
-/// Whether the answer in `payload` was sampled with llama.cpp's random numbers. The built-in engine of earlier versions
-/// used others; an answer from such a version has an unsalted hash or, if a member wrote it, no explicit parameters.
+/// Whether the answer in `payload` was sampled with llama.cpp's random number generator, so that its seed can be
+/// replayed. The built-in engine of earlier bizra versions used another generator; its answers have an unsalted prompt
+/// hash or, if another federation member generated them, no explicit sampling parameters.
 pub fn has_replayable_seed(payload: &AnswerPayload) -> bool {
     let GenerationSettings { top_k, top_p, min_p, .. } = payload.parameters;
     let is_llama_cpp = payload.engine.as_deref().is_some_and(|it| it.starts_with("llama.cpp"));
@@ -271,7 +272,7 @@ pub fn has_replayable_seed(payload: &AnswerPayload) -> bool {
 }
 
 impl From<&AnswerPayload> for GenerationResult {
-    /// Reads the signed result, which has neither reasoning nor timings.
+    /// Rebuilds a generation result from the payload of an answer's envelope, which records neither reasoning nor timings.
     fn from(payload: &AnswerPayload) -> Self {
         let reasons = [FinishReason::Length, FinishReason::Timeout, FinishReason::ToolCalls];
         let reason =

@@ -77,7 +77,7 @@ pub struct RawInferenceRequest {
     /// Text that follows the part to generate, in a fill-in-the-middle request ([`InferenceRequestKind::Infill`]).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suffix: Option<String>,
-    /// Already generated start of an interrupted answer, for a member to continue.
+    /// Already generated start of an interrupted answer, for another federation member to continue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<AnswerPrefix>,
     /// Options for loading the model.
@@ -89,7 +89,7 @@ pub struct RawInferenceRequest {
     pub call_id: Option<String>,
     /// Images attached to the prompt.
     pub images: Vec<Image>,
-    /// Whether images may be replaced by text notes if the model lacks vision. Set when no image is new user input.
+    /// Whether images may be replaced by text notes if the model lacks vision. Set unless the user has just sent an image.
     #[serde(skip)]
     pub may_omit_images: bool,
     /// Whether the request must not be sent to an external backend.
@@ -163,7 +163,8 @@ pub enum RequestError {
     },
     /// The prompt of an embedding or rerank request is not a valid [`EmbedOrRerankInput`].
     #[error(
-        "expected 1 to {INPUTS_MAX} inputs, and the query size times the number of inputs must not exceed {QUERY_BYTES_MAX} bytes"
+        "invalid embedding or rerank request: expected 1 to {INPUTS_MAX} inputs, and the query size times the number of \
+         inputs must not exceed {QUERY_BYTES_MAX} bytes"
     )]
     Task,
     /// The conversation has no messages.
@@ -172,8 +173,8 @@ pub enum RequestError {
     /// The last message has tool calls without results.
     #[error("the last message calls tools; their results must follow it")]
     MissingToolResults,
-    /// The history has too many turns.
-    #[error("the chat history has {0} turns; the limit is {HISTORY_TURNS_MAX}")]
+    /// The chat history has too many messages.
+    #[error("the chat history has {0} messages; the limit is {HISTORY_TURNS_MAX}")]
     HistoryTurns(usize),
     /// This field is only allowed in a chat request.
     #[error("{0} is only supported in chat requests; make it part of the prompt")]
@@ -204,7 +205,7 @@ pub enum RequestError {
     #[error("invalid schema in the response format: {0}")]
     Format(String),
     /// `max_tokens` is 0.
-    #[error("the token limit must be at least 1, or -1 for no limit")]
+    #[error("the output token limit must be at least 1, or -1 for no limit")]
     MaxTokens,
     /// A number is out of its range.
     #[error("{field} is {value}; expected {min} to {max}")]
@@ -245,7 +246,9 @@ pub enum RequestError {
     #[error(transparent)]
     Tier(#[from] UnknownTier),
     /// The model name is empty, too long, or has control characters.
-    #[error("model has {0} characters; expected 1 to {MODEL_CHARS_MAX} and no control characters")]
+    #[error(
+        "the model name has {0} characters; expected 1 to {MODEL_CHARS_MAX} and no control characters"
+    )]
     Model(usize),
 }
 
@@ -308,7 +311,7 @@ impl RawInferenceRequest {
     /// Creates a request from the messages of a conversation, oldest first, with defaults for all other fields.
     ///
     /// # Errors
-    /// When there are none, and when the last one calls tools whose results are missing.
+    /// When there are no messages, or the last message calls tools whose results are missing.
     pub fn from_messages(messages: Vec<ChatMessage>) -> Result<Self, RequestError> {
         let Conversation { system, history, prompt } =
             Conversation::from_messages(messages).ok_or(RequestError::NoMessages)?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// Loaded models by key, with reference counts and a shared memory budget.
+/// Set of the models in memory, identified by `K`, with reference counts and a shared memory budget.
 #[derive(Clone, Debug)]
 pub struct ResidentModels<K> {
     budget_bytes: u64,
@@ -15,7 +15,7 @@ pub struct ResidentModels<K> {
 #[derive(Clone, Copy, Debug)]
 struct ResidentModel {
     bytes: u64,
-    /// Reference count: current requests, plus the load itself.
+    /// Reference count: the requests that use the model, plus one while the model is being loaded.
     users: usize,
     last_use: u64,
 }

@@ -22,8 +22,8 @@ pub struct RetryPolicy {
 impl Default for RetryPolicy {
     /// Defaults: two retries, with a backoff from 100 ms up to 5 s.
     ///
-    /// Two retries show whether a failure is transient, 100 ms lets a server recover, and beyond 5 s failover is
-    /// better.
+    /// Two retries show whether a failure is transient, and 100 ms lets a server recover. Failing over to another backend
+    /// is better than waiting more than 5 s.
     fn default() -> Self {
         let (pause, pause_max) = (Duration::from_millis(100), Duration::from_secs(5));
         Self { retries_max: 2, backoff_base: pause, backoff_max: pause_max }

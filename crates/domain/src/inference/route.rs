@@ -142,8 +142,8 @@ pub enum ModelAvailability {
 
 /// Whether the embedded demo model may serve a request that did not ask for it. `demo_tier` is the demo model's tier.
 ///
-/// Its output is meaningless, so an error is better if another tier was requested, or if any real model is known, even
-/// an unavailable one.
+/// The demo model's output is meaningless, so an error is better if another tier was requested, or if any real model is
+/// known, even an unavailable one.
 pub fn may_use_demo_model(
     requested: Option<Tier>,
     demo_tier: Tier,
@@ -163,7 +163,7 @@ pub fn may_use_demo_model(
 pub struct BackendLoad {
     /// Whether the circuit breaker currently rejects calls.
     pub is_breaker_open: bool,
-    /// Running plus queued requests per slot. At 1 or more, a new request has to wait.
+    /// Running plus queued requests, divided by the backend's concurrency limit. At 1 or more, a new request has to wait.
     pub load: f64,
     /// Typical time to first token, if known.
     pub first_token: Option<Duration>,
@@ -183,8 +183,8 @@ impl BackendLoad {
         Some(ms.max(1).checked_next_power_of_two().unwrap_or(u64::MAX))
     }
 
-    /// Orders backends by preference: breaker closed, then a free slot, then a cached prefix, then load-weighted
-    /// latency.
+    /// Orders backends by preference: circuit breaker not open, then spare capacity, then a cached prompt prefix, then
+    /// load-weighted latency.
     ///
     /// Unknown latency counts as `best_latency_bucket`, so that the backend gets tried and measured.
     fn cmp_routing_preference(&self, other: &Self, best_latency_bucket: u64) -> Ordering {
@@ -221,14 +221,14 @@ pub struct NoSuchModel {
 /// Plans the order in which backends are tried for a request.
 ///
 /// The requested tier comes first, or else the one that `complexity` calls for; then lower tiers, nearest first; then
-/// the other tier of this site, as a fallback. If a model is named, only backends that have it are tried; if a tier is
-/// named too, only those of that tier.
+/// whichever of `edge` and `local` remains, as a fallback. If a model is named, only backends that have it are tried; if
+/// a tier is named too, only those of that tier.
 ///
 /// A prompt goes to the pool only if that tier is requested, no backend here has the model (or any model), or
 /// `overflow` is enabled; never because of its complexity or a local failure. With `overflow`, backends with a free
 /// slot come before full ones, whatever their tier.
 ///
-/// A last resort comes after all others, unless its tier was requested.
+/// A backend marked `is_last_resort` comes after all others, unless its tier was requested.
 ///
 /// Within a tier, healthy and fast backends with a free slot come first. Equal ones rotate by `round_robin_counter`, a per-request
 /// counter. Latency is occasionally ignored, so that a slow backend can show that it has recovered.

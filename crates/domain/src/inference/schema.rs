@@ -5,8 +5,8 @@ use std::fmt::Write;
 
 use serde_json::{Map, Value, json};
 
-/// Maximum number of nodes in a schema. This is far more than real tools have, and at most a minute of work for
-/// llama.cpp, whose time is quadratic in it.
+/// Maximum number of nodes in a JSON schema tree. This is far more than real tool schemas have, and at most a minute of
+/// work for llama.cpp, whose processing time is quadratic in the schema's size.
 pub const SCHEMA_PARTS_MAX: usize = 5_000;
 
 /// Maximum length of a chain of `$ref` references.
@@ -71,8 +71,8 @@ impl<'s> SchemaSizeCounter<'s> {
 
 /// Rewrites a schema into the subset that llama.cpp accepts.
 ///
-/// Boolean schemas, and references to the root or to other documents, become `{}`. Patterns lose `\d`, `\w`, `\s` and
-/// unnecessary backslashes.
+/// Boolean schemas, and references to the root or to other documents, become `{}`. Regular expressions (`pattern`) are
+/// rewritten without `\d`, `\w`, `\s` and unnecessary backslashes.
 ///
 /// Malformed patterns and unsatisfiable bounds are dropped, since an engine that all users share must not fail on them.
 /// The answer is still checked against the caller's schema.
@@ -130,7 +130,7 @@ fn has_empty_integer_range(keys: &Map<String, Value>) -> bool {
     least.fold(f64::MIN, f64::max) > most.fold(f64::MAX, f64::min)
 }
 
-/// Whether a pattern is a valid regular expression after simplification.
+/// Whether a JSON schema's `pattern` is a valid regular expression once it is rewritten for llama.cpp.
 fn is_valid_regex(pattern: &str) -> bool {
     let pattern = rewrite_regex_for_llama_cpp(pattern);
     regex_syntax::ast::parse::Parser::new()
@@ -138,7 +138,7 @@ fn is_valid_regex(pattern: &str) -> bool {
         .is_ok()
 }
 
-/// Rewrites a pattern into the syntax that llama.cpp can convert to a grammar.
+/// Rewrites a regular expression into the syntax that llama.cpp can convert to a grammar.
 fn rewrite_regex_for_llama_cpp(pattern: &str) -> String {
     let (mut plain, mut is_in_class) = (String::with_capacity(pattern.len()), false);
     let mut letters = pattern.chars();

@@ -84,7 +84,9 @@ impl EmbedOrRerankInput {
         let width_max = if self.query.is_some() { 1 } else { DIMENSIONS_MAX };
         let width = vectors.first().map_or(1, |vector| vector.0.len());
         if !(1..=width_max).contains(&width) || vectors.iter().any(|it| it.0.len() != width) {
-            return Err("the returned vectors have inconsistent or invalid dimensions".to_owned());
+            return Err(
+                "the backend returned vectors of inconsistent or invalid dimensions".to_owned()
+            );
         }
         if vectors.iter().flat_map(|vector| &vector.0).any(|number| !number.is_finite()) {
             return Err("a returned embedding or rerank score contains NaN or infinity".to_owned());

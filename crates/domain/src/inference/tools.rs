@@ -114,7 +114,7 @@ impl ToolCallingOptions {
         texts.collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Unsalted digest of the tools and their options, as earlier versions signed it.
+    /// Unsalted digest of the tool definitions and tool calling options, which earlier bizra versions signed in envelopes.
     pub fn digest(&self) -> Digest {
         let tool = |tool: &Tool| {
             json!({

@@ -35,7 +35,7 @@ pub struct TokenReservation {
     pub account: String,
     /// Day whose budget is charged; see [`utc_days_since_epoch`].
     pub day: u32,
-    /// Model to use: the requested one, or the key's default or fallback.
+    /// Model to use: the requested one, or the API key's default or fallback model.
     pub model: Option<String>,
     /// Maximum number of prompt tokens that the request may use.
     pub input_max: usize,
@@ -55,26 +55,28 @@ impl TokenReservation {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiKeyDenial {
     /// The key is unknown, revoked or expired.
-    #[error("this key is unknown, revoked or expired; ask the owner of the node for another")]
+    #[error("this API key is unknown, revoked or expired; ask the owner of the node for another")]
     Key,
-    /// The key was restored from a backup and is not confirmed.
+    /// The API key was restored from a backup, and the node's owner has not yet confirmed that it is still valid.
     #[error(
-        "this key is suspended because the node was restored from a backup; its owner can run: bizra keys confirm"
+        "this API key is suspended because the node was restored from a backup; the node's owner can run: bizra keys confirm"
     )]
     Suspended,
     /// The key is restricted to these models.
     #[error("this API key may not use the requested model; allowed models: {}", .0.join(", "))]
     Model(Vec<String>),
     /// The rate limit is exceeded; retry after this delay.
-    #[error("this key has exceeded its requests per minute; retry in {} s", .0.as_secs() + 1)]
+    #[error("this API key has exceeded its limit of requests per minute; retry in {} s", .0.as_secs() + 1)]
     Rate(Duration),
-    /// The remaining budget is reserved by the key's in-flight requests.
+    /// The rest of the API key's daily token budget is reserved by its in-flight requests.
     #[error(
-        "the rest of this key's token budget is reserved for its other requests; retry when one has finished"
+        "the rest of this API key's token budget is reserved for its other requests; retry when one has finished"
     )]
     Reserved,
     /// The daily budget is exhausted.
-    #[error("this key has spent its {budget} tokens for today; they are renewed at {renews_at}")]
+    #[error(
+        "this API key has spent its {budget} tokens for today; they are renewed at {renews_at}"
+    )]
     Spent {
         /// Daily budget, in tokens.
         budget: u64,
@@ -126,8 +128,8 @@ fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
 }
 
 impl ApiKeyRegistry {
-    /// Restores budgets from stored API keys and today's usage ledger entries. Reservations, like requests, do not
-    /// survive a restart.
+    /// Restores budgets from stored API keys and today's usage ledger entries. Token reservations are not restored, since
+    /// in-flight requests do not survive a restart.
     pub fn new(keys: Vec<StoredApiKey>, postings: &[LedgerEntry], now_ms: i64) -> Self {
         let mut budgets = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
         keys.into_iter().for_each(|key| budgets.insert(key));
@@ -138,7 +140,7 @@ impl ApiKeyRegistry {
         budgets
     }
 
-    /// Sets the limits for members that have no key of their own.
+    /// Sets the default limits for federation members that have no API key of their own.
     #[must_use]
     pub fn with_member_limits(self, limits: ApiKeyLimits) -> Self {
         Self { member_terms: limits, ..self }
@@ -163,7 +165,7 @@ impl ApiKeyRegistry {
         self.keys().find(|key| key.name == name).ok_or(ApiKeyManagementError::Unknown)
     }
 
-    /// The key whose limits apply to a client.
+    /// Returns the API key whose limits apply to a client, if any.
     pub fn key_for_client(&self, client: ClientIdentity) -> Option<&StoredApiKey> {
         self.keys.get(&self.account_of(client)?)
     }
@@ -249,7 +251,7 @@ impl ApiKeyRegistry {
     /// Reserves tokens for a request; [`ApiKeyRegistry::settle_reservation`] must follow.
     ///
     /// # Errors
-    /// [`ApiKeyDenial`]; nothing is then counted.
+    /// [`ApiKeyDenial`]; a denied request counts against neither the rate limit nor the token budget.
     pub fn reserve(
         &mut self,
         client: ClientIdentity,

@@ -8,9 +8,9 @@ use super::member_account_name;
 use crate::gossip::roster::{is_member_id, public_key_from_peer_id};
 use crate::name::is_ascii_identifier;
 
-/// Prefix of every key, which distinguishes it from the placeholder that clients send when no key is needed.
+/// Prefix of every API key, which distinguishes a real key from the dummy value that clients send when no key is needed.
 pub const KEY_PREFIX: &str = "bizra-key-";
-/// Maximum number of keys per node.
+/// Maximum number of API keys per node.
 pub const KEYS_MAX: usize = 4096;
 
 /// Name of the usage ledger account of the API key with this name.
@@ -42,7 +42,8 @@ pub struct ApiKeyLimits {
     /// weight 1.
     #[schema(minimum = 1, maximum = 10)]
     pub priority: Option<u8>,
-    /// Peer ids or node ids of the members that may serve the key's prompts; null means all that the node allows.
+    /// Peer ids or node ids of the federation members that may serve this API key's requests; null means every member
+    /// that the node allows.
     #[schema(max_items = 64)]
     pub allowed_members: Option<Vec<String>>,
     /// Whether the key's requests must never go to an external backend, such as a cloud provider; they fail instead.
@@ -77,13 +78,13 @@ pub enum ApiKeyManagementError {
     #[error("{0} {1}")]
     Invalid(&'static str, &'static str),
     /// A key already exists for this name or member.
-    #[error("a key for this name or member already exists: {0}; change or revoke it")]
+    #[error("an API key for this name or member already exists: {0}; change or revoke it")]
     Exists(String),
     /// No key has this name.
     #[error("API key not found; to list the keys, run: bizra keys")]
     Unknown,
     /// The node already has [`KEYS_MAX`] keys.
-    #[error("this node has reached its limit of {KEYS_MAX} keys; revoke one")]
+    #[error("this node has reached its limit of {KEYS_MAX} API keys; revoke one")]
     Full,
 }
 

@@ -13,8 +13,8 @@ const HARBERGER: i128 = 70;
 /// Computes each account's net yearly tax transfer in tokens (negative if it pays), given its balance and self-assessed
 /// value. The transfers sum to zero.
 ///
-/// Dues are rounded down and capped at the balance. They are split equally among debtors, and the first debtor gets the
-/// remainder. Without debtors nothing is collected.
+/// Each account's tax is rounded down and capped at its balance. The revenue is split equally among the accounts with a
+/// negative balance, the first of which also gets the remainder. Without such accounts, no tax is collected.
 pub fn yearly_tax_transfers(accounts: &[(i64, u64)]) -> Vec<i128> {
     let debtors = accounts.iter().filter(|(balance, _)| *balance < 0).count() as i128;
     if debtors == 0 {

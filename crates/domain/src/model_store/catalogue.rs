@@ -32,7 +32,7 @@ pub struct CatalogueError {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CatalogueEntry {
-    /// Local model name.
+    /// Name under which the model is pulled and installed.
     pub name: ModelName,
     /// An SPDX identifier, or the licence's own name.
     pub licence: String,
@@ -70,7 +70,7 @@ pub struct ModelFile {
     pub sha256: Sha256,
     /// Quantization of the weights.
     pub quantization: String,
-    /// Memory needed, in bytes, with a context of 8,192 tokens or the model's own if that is shorter.
+    /// Memory needed to run the model, in bytes, at a context length of 8,192 tokens, or its native length if that is shorter.
     pub memory_bytes: u64,
 }
 

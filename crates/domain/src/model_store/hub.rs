@@ -6,7 +6,7 @@ use std::fmt;
 use crate::inference::memory::ModelMemoryBudget;
 use crate::model_store::{GgufShardName, file_stem};
 
-/// Maximum length of an owner, a repository or a tag; the hub's own limit.
+/// Maximum length, in characters, of the owner, repository or tag in a model reference; Hugging Face's own limit.
 const PART_CHARS_MAX: usize = 96;
 
 /// Quantizations in order of preference. The 4-bit ones come first: they lose little quality, and are the default of
@@ -59,7 +59,7 @@ impl fmt::Display for HuggingFaceModelRef<'_> {
 pub struct QuantVariant {
     /// Quantization name in upper case, such as `Q4_K_M`; the file name if that contains none.
     pub quantization: String,
-    /// Size of all shards.
+    /// Total size of this quantization's GGUF files (shards), in bytes.
     pub bytes: u64,
     /// Paths of the shards, in order.
     pub paths: Vec<String>,
@@ -153,8 +153,8 @@ pub fn find_projector<'f>(files: &BTreeMap<&'f str, u64>) -> Option<&'f str> {
 
 /// Chooses the variant that `tag` names or, without a tag, the first of `preferred`, or else a 4-bit one.
 ///
-/// Without a tag, a smaller variant is chosen if that fits the GPU at about three bits or more, or if only a smaller
-/// one fits at all.
+/// Without a tag, if the preferred variant does not fit in GPU memory, a smaller one that does is chosen, down to about
+/// three bits per weight. Failing that, the largest one up to the preferred size that fits in total memory is chosen.
 ///
 /// # Errors
 /// See [`QuantChoiceError`]. A variant named by `tag` need not fit.

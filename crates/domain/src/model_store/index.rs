@@ -27,7 +27,7 @@ pub enum ModelIndexError {
     #[error("the limit of {NAMES_MAX} models is reached; remove one first")]
     Full,
     /// The model name is already in use for a file with different content.
-    #[error("{name} already exists with different content ({sha256}); remove it first")]
+    #[error("model {name} already exists with different content ({sha256}); remove it first")]
     Taken {
         /// Model name that is already in use.
         name: ModelName,
@@ -89,7 +89,7 @@ impl ModelRecord {
         model_digest(&[self.sha256.to_hex()].into_iter().chain(shards).collect::<Vec<_>>())
     }
 
-    /// Size of all files.
+    /// Total size of the model's files, in bytes.
     pub fn total_bytes(&self) -> u64 {
         self.blobs().map(|blob| blob.bytes).sum()
     }
@@ -236,7 +236,7 @@ impl ModelIndex {
             .for_each(change);
     }
 
-    /// Removes a name and returns its record.
+    /// Removes the model with this name from the index, and returns its record.
     pub fn remove(&mut self, name: &ModelName) -> Option<ModelRecord> {
         let at = self.records.iter().position(|record| record.name.eq_ignore_case(name))?;
         Some(self.records.remove(at))

@@ -15,14 +15,14 @@ pub struct ListedModel {
     /// Installation state.
     #[serde(rename = "state")]
     pub presence: ModelInstallState,
-    /// Size of all files; approximate before a pull from the hub.
+    /// Total size of the model's files, in bytes; approximate until the model is downloaded from Hugging Face.
     pub bytes: u64,
     /// Bytes already on disk.
     pub bytes_here: u64,
     /// Digest of the file or the first shard; unknown before a pull from the hub.
     #[schema(required)]
     pub sha256: Option<Sha256>,
-    /// Digests of the safetensors files that it was converted from.
+    /// Digests of the safetensors files that the model was converted from.
     pub converted_from: Vec<Sha256>,
     /// Capabilities of a catalogue entry: `tools`, `vision`, `embedding`, `rerank` or `infill`.
     pub capabilities: Vec<String>,
@@ -97,7 +97,7 @@ pub struct ModelIntegrityReport {
 /// Result of removing a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct RemovedModel {
-    /// Bytes freed on disk; 0 while another name points to the file, or a running process keeps it open.
+    /// Bytes freed on disk; 0 while another installed model uses the same file, or a running process keeps it open.
     pub bytes_freed: u64,
 }
 

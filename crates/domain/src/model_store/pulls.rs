@@ -8,7 +8,7 @@ use utoipa::ToSchema;
 use crate::model_store::listing::ModelStoreOperationError;
 use crate::model_store::{ModelName, PullProgress, PullStage};
 
-/// Maximum number of concurrent pulls; more would only compete for one link and one disk.
+/// Maximum number of concurrent pulls; more would only compete for network and disk bandwidth.
 pub const RUNNING_MAX: usize = 2;
 /// Maximum number of queued and running pulls.
 pub const UNFINISHED_MAX: usize = 16;
@@ -51,7 +51,7 @@ impl PullState {
     }
 }
 
-/// Status of a pull.
+/// Status and progress of a model download (pull).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[schema(as = ModelPull)]
 pub struct PullInfo {
@@ -71,7 +71,7 @@ pub struct PullInfo {
     /// Reason for a backoff or a failure.
     #[schema(required)]
     pub reason: Option<String>,
-    /// Time of the request, in Unix milliseconds.
+    /// Time at which the pull was requested, in Unix milliseconds.
     pub began_ms: u64,
     /// End time, in Unix milliseconds.
     #[schema(required)]

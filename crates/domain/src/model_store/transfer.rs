@@ -20,7 +20,7 @@ pub struct RangeRequest {
     pub from: u64,
     /// Size of the whole file, in bytes.
     pub total: u64,
-    /// Whether a token was sent.
+    /// Whether the request carried a Hugging Face access token.
     pub with_token: bool,
 }
 
@@ -37,7 +37,7 @@ pub struct DownloadResponseHead {
     pub encoding: Option<String>,
     /// `Retry-After`, in seconds or as the time until its date.
     pub retry_after: Option<Duration>,
-    /// Whether there is a `Location`.
+    /// Whether the response has a `Location` header.
     pub has_location: bool,
 }
 
@@ -66,20 +66,20 @@ pub enum NextDownloadAction {
 /// Permanent failure of a download.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PermanentDownloadError {
-    /// The hub requires a token.
+    /// The model hub requires an access token for this file.
     #[error(
-        "the hub requires a token (HTTP {0}): set HF_TOKEN, and accept the model's licence on its page \
+        "the model hub requires an access token (HTTP {0}): set HF_TOKEN, and accept the model's licence on its page \
          if required"
     )]
     TokenMissing(u16),
-    /// The token has no access to the file.
+    /// The Hugging Face access token does not grant access to the file.
     #[error(
-        "the hub rejected the token (HTTP {0}): check HF_TOKEN, and accept the model's licence on its \
+        "the model hub rejected the access token (HTTP {0}): check HF_TOKEN, and accept the model's licence on its \
          page if required"
     )]
     TokenRefused(u16),
     /// There is no such file.
-    #[error("the server does not have the file (HTTP {0})")]
+    #[error("the download server does not have the model file (HTTP {0})")]
     NotFound(u16),
     /// The server returned another HTTP status, for which the download is not retried.
     #[error("the server rejected the download request (HTTP {0})")]
@@ -88,7 +88,7 @@ pub enum PermanentDownloadError {
     #[error("the download server asks to retry in {} s, which is too long to wait", .0.as_secs())]
     RetryAfterTooLong(Duration),
     /// The file has an unexpected size.
-    #[error("the file on the server has {found} bytes; expected {expected}")]
+    #[error("the model file on the download server has {found} bytes; expected {expected}")]
     Size {
         /// File size that the server reported, in bytes.
         found: u64,

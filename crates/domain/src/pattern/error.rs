@@ -91,15 +91,15 @@ pub enum PatternError {
         /// The patterns that the limit applies to: all, or those of one source.
         what: &'static str,
     },
-    /// The sequence number of a signed feedback is not above the key's last one.
+    /// The sequence number of a signed feedback is not above the last one that its signing key used for this pattern.
     #[error(
-        "the feedback's sequence number must be higher than {last}, the last one this key used for this pattern"
+        "the feedback's sequence number must be higher than {last}, the last one this signing key used for this pattern"
     )]
     Stale {
         /// Sequence number of the previous feedback that this key signed for the pattern.
         last: u64,
     },
-    /// The limit on distinct feedback keys per pattern is reached.
+    /// The pattern already has signed feedback from the maximum number of distinct signing keys.
     #[error("this pattern already has feedback from {max} signers, which is the limit")]
     Signers {
         /// Maximum number of signers that may give feedback on one pattern.
@@ -111,7 +111,7 @@ pub enum PatternError {
     /// The sequence number of a signed feedback is out of range.
     #[error("the feedback's sequence number must be a positive integer below 2^53")]
     FeedbackNumber,
-    /// The pattern has too little confidence or signed feedback to be proposed.
+    /// The pattern has too little confidence or signed feedback to be proposed for a consensus vote.
     #[error(
         "the pattern cannot be proposed yet: it has confidence {confidence} and {positives} positive ratings from \
          {signers} signing keys, but needs confidence {sure} and {least} positive ratings from {keys} keys",

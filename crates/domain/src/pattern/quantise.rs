@@ -4,7 +4,7 @@
 //! likewise, |q.x - s t (p.c)| is at most |e| + |f| (1 + |e|), by the Cauchy-Schwarz inequality. Both residual norms
 //! are computed, so the bound is rigorous: a search that keeps every row the bound cannot exclude misses no result.
 
-/// Rows are zero-padded to a multiple of this, so that vectorized loops have no remainder.
+/// SIMD lane count. Quantized vectors are zero-padded to a multiple of this length, so that vectorized loops have no remainder.
 pub(super) const LANES: usize = 32;
 
 /// Number of leading vector components that a near-duplicate search compares first, which rules out most rows.
@@ -13,7 +13,7 @@ pub(super) const HEAD: usize = 64;
 /// Generous bound on the `f32` rounding error in a dot product of unit vectors.
 pub(super) const ROUNDING: f32 = 1e-5;
 
-/// Quantization parameters of one row.
+/// Parameters of the int8 quantization of one embedding vector (a row of the vector index).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RowQuantizationParams {
     /// Scale factor: a component is approximately its int8 code times this.
@@ -74,7 +74,7 @@ impl QuantizedQuery {
         Self { codes, scale, error, head }
     }
 
-    /// Dequantizes the integer dot product with a row.
+    /// Converts the integer dot product of this query and a quantized vector to an approximate cosine similarity.
     #[expect(clippy::cast_precision_loss, reason = "the bound has room for it")]
     pub(super) fn dequantize_dot_product(
         &self,

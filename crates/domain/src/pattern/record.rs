@@ -27,7 +27,7 @@ pub const OBSERVATIONS_MAX: usize = 64;
 /// Fixed overhead per pattern besides its content and embedding, in bytes.
 const OVERHEAD_BYTES: u64 = 512;
 
-/// A key that gave feedback on a pattern.
+/// A public key that signed feedback on a pattern, with a summary of that feedback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FeedbackSigner {
     /// Public key of the signer.
@@ -47,7 +47,7 @@ pub struct PatternConsensusAcceptance {
     pub proposal: ProposalId,
     /// Height of the block, or sequence number of the decision, that accepted the pattern.
     pub height: u64,
-    /// Number of validators; 1 in solo mode.
+    /// Number of validators at the time of the decision; 1 if this node decided alone.
     pub validators: u64,
     /// Time at which this node recorded the decision, in Unix milliseconds.
     pub at_ms: i64,

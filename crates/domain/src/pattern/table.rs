@@ -25,13 +25,14 @@ use crate::pattern::{
     PatternSubmitterName,
 };
 
-/// Maximum number of embedders with stored patterns: the node's own, plus a few earlier or foreign ones.
+/// Maximum number of distinct embedding models among the stored patterns: the node's current one, plus a few that it used
+/// earlier or that clients use.
 pub const EMBEDDERS_MAX: usize = 16;
 
 /// Maximum number of proposed patterns that await a consensus decision.
 pub const WAITING_MAX: usize = 64;
 
-/// A change to a pattern that has to be written to the store.
+/// A change to a pattern that has yet to be written to the database.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PendingPatternWrite {
     /// A new pattern, with its content and embedding.
@@ -71,7 +72,7 @@ impl PatternSubmitOutcome {
     }
 }
 
-/// Result of storing a pattern with [`PatternTable::learn`], with its near-duplicates and the patterns evicted for it.
+/// Result of storing a pattern with [`PatternTable::insert_or_merge`], with its near-duplicates and the patterns evicted for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PatternInsertReport {
     /// The pattern as it is now stored.
@@ -99,7 +100,7 @@ pub struct PatternTable {
     sources: HashMap<PatternSubmitterName, PatternCountAndSize>,
     /// Patterns that were proposed to the federation and await its vote, with their proposal ids.
     proposed: HashMap<PatternId, ProposalId>,
-    /// Sequence number of the last pattern.
+    /// Sequence number of the most recently added pattern.
     last: u64,
     rows: Vec<PendingPatternWrite>,
     undo: Vec<PatternUndoOp>,

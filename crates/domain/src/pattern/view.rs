@@ -33,7 +33,7 @@ pub enum QueryTextOrEmbedding {
 pub struct RecallFilter {
     /// Tags that must all be present.
     pub tags: PatternTags,
-    /// Required source, if any.
+    /// If set, matches only patterns from the submitter with this name.
     pub source: Option<PatternSubmitterName>,
     /// If set, matches only patterns that consensus has (or has not) accepted.
     pub is_elevated: Option<bool>,
@@ -81,7 +81,7 @@ pub struct NearDuplicate {
     pub similarity: f32,
 }
 
-/// Converts the first [`SIMILAR_PATTERNS_MAX`] hits to ids with similarities.
+/// Converts the first [`SIMILAR_PATTERNS_MAX`] search hits to pattern ids with their cosine similarities.
 fn to_near_duplicates(hits: Vec<SearchHit>) -> Vec<NearDuplicate> {
     let hits = hits.into_iter().take(SIMILAR_PATTERNS_MAX);
     hits.map(|hit| NearDuplicate { id: hit.pattern.id, similarity: hit.similarity }).collect()
@@ -98,7 +98,7 @@ pub struct PatternTableSnapshot {
     pub sources: usize,
     /// Capacity limits.
     pub bounds: PatternLimits,
-    /// Number of persisted write batches, for comparing memory with the store.
+    /// Number of write batches persisted so far, for checking that this snapshot matches the patterns on disk.
     pub revision: u64,
 }
 
@@ -112,7 +112,7 @@ pub struct PatternCountAndSize {
 }
 
 impl PatternTableSnapshot {
-    /// Creates an empty view.
+    /// Creates a snapshot without any patterns.
     pub fn empty(limits: PatternLimits) -> Self {
         Self {
             indexes: Vec::new(),
@@ -123,12 +123,12 @@ impl PatternTableSnapshot {
         }
     }
 
-    /// The index of an embedder, if there is one.
+    /// The vector index of the patterns that `embedder` embedded, if there is one.
     pub fn index_for_embedder(&self, embedder: &EmbedderId) -> Option<&VectorIndex> {
         self.indexes.iter().find(|(id, _)| **id == *embedder).map(|(_, index)| index)
     }
 
-    /// Finds the patterns nearest to `position`, nearest first, each with its near-duplicates.
+    /// Finds the patterns nearest to the query embedding `position`, nearest first, each with its near-duplicates.
     ///
     /// Near-duplicates reveal possible corrections, and are taken from the top hits plus a few runners-up. Patterns of
     /// other embedders are never returned.

@@ -147,7 +147,7 @@ pub enum InvalidPreference {
     #[error("preference type must be one of {}", join_with_commas(&PreferenceKind::ALL.map(PreferenceKind::as_str)))]
     Kind,
     /// A key was given for a built-in preference category, which takes none.
-    #[error("preference type {kind} takes no key; leave it out", kind = .0.as_str())]
+    #[error("preference type {kind} takes no key; omit the key field", kind = .0.as_str())]
     Key(PreferenceKind),
     /// The name of a custom preference is invalid.
     #[error(
@@ -160,14 +160,14 @@ pub enum InvalidPreference {
     Value(PreferenceKind),
     /// The value of a custom preference is invalid.
     #[error(
-        "a custom value must have 1 to {NOTE_CHARS_MAX} characters (a to z, digits and . + # _ -), have at most \
+        "a custom preference value must have 1 to {NOTE_CHARS_MAX} characters (a to z, digits and . + # _ -), have at most \
          {WORDS_MAX} words separated by single spaces, and begin with a letter or digit"
     )]
     Note,
     /// The text looks like a prompt injection, a secret or personal data.
     #[error("invalid preference: {field} {reason}")]
     Harmful {
-        /// The field at fault.
+        /// Name of the request field that contains the rejected text.
         field: &'static str,
         /// Reason for the rejection.
         reason: &'static str,

@@ -83,16 +83,16 @@ impl PreferenceWithConfidence {
 pub enum PreferenceProfileChange {
     /// The preference value was observed for the first time.
     New,
-    /// The value was known, and its confidence rose.
+    /// The preference value had been observed before, and its confidence rose.
     Confirmed,
     /// The observed preference value became active, so it is now applied to prompts.
     Activated,
-    /// The value became active and replaced another.
+    /// The observed preference value became active, replacing the setting's previous active value.
     Switched,
 }
 
 impl PreferenceProfileChange {
-    /// Serialized name of the effect.
+    /// Serialized name of this change to a preference profile.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::New => "new",
@@ -116,14 +116,14 @@ pub struct PreferenceObservationResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PreferenceLimitError {
     /// The user has the maximum number of custom preferences.
-    #[error("the subject (user) has reached its limit of {max} custom preferences; forget one")]
+    #[error("the subject (user) has reached its limit of {max} custom preferences; delete one")]
     Notes {
         /// Maximum number of custom preferences per user.
         max: usize,
     },
     /// The maximum number of users with preferences is reached.
     #[error(
-        "cannot store preferences for more than {max} subjects (users); delete the preferences of one"
+        "cannot store preferences for more than {max} subjects (users); delete one subject's preferences first"
     )]
     Subjects {
         /// Maximum number of subjects (users) with stored preferences.
@@ -182,7 +182,7 @@ impl PreferenceProfile {
         self.slots.keys().filter(|slot| slot.kind() == PreferenceKind::Custom).count()
     }
 
-    /// Deletes the selected values and returns their number.
+    /// Deletes the preference values in `selection`, and returns how many were deleted.
     pub fn forget(&mut self, selection: &ForgetScope) -> usize {
         let before = self.len();
         self.slots.retain(|slot, _| !selection.includes_setting(slot));
@@ -233,7 +233,7 @@ impl PreferenceProfile {
         self.slots.iter().filter_map(told).collect()
     }
 
-    /// Serializes the profile as JSON, for the store.
+    /// Serializes the preference profile as JSON, for persistent storage.
     ///
     /// # Errors
     /// None in practice: every profile is serializable.
@@ -364,7 +364,7 @@ impl PreferenceValueStats {
     }
 }
 
-/// A stored profile is corrupt or has an unsupported version.
+/// A stored preference profile is corrupt or has an unsupported version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid stored preference profile: {0}")]
 pub struct InvalidStoredProfile(String);

@@ -6,7 +6,7 @@ use crate::preference::profile::{PreferenceProfile, PreferenceWithConfidence};
 /// Maximum number of preferences per prompt.
 pub const INCLUDED_MAX: usize = 16;
 
-/// Maximum size of the rendered text, in bytes.
+/// Maximum size of the preferences section of a system prompt, in bytes.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
 /// First line of the preferences section in the system prompt.
@@ -20,7 +20,7 @@ pub struct RenderedPreferences {
     pub text: Option<String>,
     /// The included preferences, in text order.
     pub included: Vec<PreferenceWithConfidence>,
-    /// Number of active preferences omitted because of the limits.
+    /// Number of active preferences omitted to keep the system prompt's preferences section within its count and size limits.
     pub left_out: usize,
 }
 

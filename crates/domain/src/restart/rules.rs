@@ -13,9 +13,9 @@ pub enum ActorExitKind {
     Normal,
     /// The actor was terminated forcibly.
     Killed,
-    /// The handler panicked.
+    /// The actor's message handler panicked.
     Panic,
-    /// The handler returned an error.
+    /// The actor's message handler returned an error.
     Error,
     /// Failed its liveness check.
     Frozen,
@@ -73,7 +73,7 @@ impl Backoff {
 /// Restart policy for one supervised child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChildRestartPolicy {
-    /// Whether the group terminates when this child exhausts its budget.
+    /// Whether the whole supervision group terminates when this child exhausts its restart budget.
     pub is_critical: bool,
     /// Restart budget of the child.
     pub intensity: RestartIntensity,
@@ -86,7 +86,7 @@ pub struct SupervisorRestartPolicy {
     pub intensity: RestartIntensity,
     /// Restart delay for a child that keeps failing shortly after it starts.
     pub backoff: Backoff,
-    /// Retry interval for a child whose budget is exhausted.
+    /// Interval between attempts to start a child whose restart budget is exhausted.
     pub retry: Duration,
 }
 

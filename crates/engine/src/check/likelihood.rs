@@ -20,38 +20,39 @@ use crate::sampler::{
     Candidate, LlamaCppUniformRng, apply_top_k_top_p_min_p, by_logit_descending, cumulative_weights,
 };
 
-/// Standard deviations of the logit noise that rounding may cause. Between builds of llama.cpp, a model of 135
-/// million parameters lies between the two.
+/// Low and high standard deviation of the logit noise that floating-point rounding may cause. For a 135M-parameter model,
+/// the noise between llama.cpp builds lies within this range.
 const ROUNDING_NOISE: [f32; 2] = [0.06, 0.2];
 
-/// Standard deviations of the logit noise that stand for other weights.
+/// Standard deviations of the logit noise that simulate substituted model weights, such as a cheaper quantization.
 const SUBSTITUTE_NOISE: [f32; 2] = [0.45, 1.0];
 
-/// Difference from the claimed temperature that is tested for, in both directions.
+/// Offset above and below the claimed sampling temperature, for the hypotheses that another temperature was used.
 const TEMPERATURE_ERROR: f64 = 0.3;
 
 /// Simulated runs of the sampler per token and noise level.
 const RUNS: usize = 48;
 
-/// Probability that a token is an outlier, which no simulated run explains.
+/// Assumed probability that an answer's token is an outlier: one that no simulated run of the sampler explains.
 const OUTLIER_RATE: f64 = 0.01;
 
-/// Outlier rate at the largest noise, which thereby stands for an unrelated model too.
+/// Assumed share of outlier tokens at the highest logit noise level; high enough for that level to cover an unrelated model.
 const UNRELATED_OUTLIER_RATE: f64 = 0.3;
 
-/// Probability per token that the writer drew one random number more or less than expected.
+/// Probability per token that the engine that generated the answer drew one random number more or less than expected.
 const SLIP_RATE: f64 = 0.002;
 
-/// Probability per token that the writer started the random sequence again, as it does when an answer is resumed.
+/// Probability per token that the generating engine restarted its seeded RNG, as it does when an answer is resumed.
 const RESTART_RATE: f64 = 0.0002;
 
-/// Probability below which a position in the random sequence is no longer followed.
+/// Probability below which the forward algorithm prunes a possible position in the seeded RNG stream.
 const STATE_PROBABILITY_MIN: f64 = 1e-6;
 
-/// Distance from the top logit beyond which tokens are left out of the simulation; one has a probability under 0.1 %.
+/// Distance below the top logit beyond which tokens are left out of the sampler simulation. Each such token has a
+/// probability under 0.1 %.
 const TAIL_GAP: f32 = 7.0;
 
-/// Logit increase that must make a token a candidate. Otherwise the model cannot have sampled it.
+/// Logit tolerance: a token that top-k, top-p or min-p still excludes after this increase cannot have been sampled.
 pub(super) const GAP_MAX: f32 = 1.5;
 
 /// One token of an answer, with the model's prediction at its position.
@@ -79,28 +80,28 @@ pub(super) fn could_sample_token(
 
 /// Outcome of one simulated run of the sampler.
 struct SimulatedSamplerOutcome {
-    /// Random numbers that select the answer's token; empty if it is no candidate.
+    /// Range of uniform random numbers for which the sampler selects the answer's token; empty if that token was filtered out.
     selecting: Range<f64>,
     has_one_candidate: bool,
 }
 
-/// The writer's position in the seed's random sequence.
+/// Position in the seeded RNG stream of the engine that generated the answer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct RngStreamPosition {
-    /// Whether the writer skips the draw when one candidate is left, as llama.cpp b9222 does.
+    /// Whether the generating engine draws no random number when only one candidate is left, as llama.cpp b9222 does.
     skips_draws: bool,
     /// Number of random numbers used so far.
     used: usize,
 }
 
-/// An explanation of an answer, with the likelihood of its tokens so far.
+/// A hypothesis about how an answer was generated, with the log likelihood of the answer's tokens so far.
 #[derive(Clone)]
 struct GenerationHypothesis {
-    /// Difference from the claim; `None` if the writer is honest.
+    /// Assumed deviation from the claimed weights, seed or temperature; `None` if the answer was generated as claimed.
     discrepancy: Option<GenerationDiscrepancy>,
     noise: f32,
     temperature: f64,
-    /// Probability of each position in the random sequence; empty if the seed is not replayed.
+    /// Probability of each position in the seeded RNG stream; empty if this hypothesis does not use the seed.
     states: Vec<(RngStreamPosition, f64)>,
     log_likelihood: f64,
 }
@@ -129,15 +130,15 @@ impl GenerationHypothesis {
         });
     }
 
-    /// Follows a token at which a grammar may have rejected the first draw.
+    /// Advances the possible RNG positions past a token for which a grammar may have forced a second random draw.
     fn advance_past_constrained_token(&mut self) {
         self.forward_algorithm_step(|state| {
             if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] }
         });
     }
 
-    /// Moves every state by one token, and returns that token's log likelihood. `likelihoods` gives the token's
-    /// probability in a state, split by whether it took 0, 1 or 2 random numbers.
+    /// Advances every possible RNG position (state) by one token, and returns that token's log likelihood. `likelihoods`
+    /// gives the token's probability in a state, split by whether it took 0, 1 or 2 random numbers.
     fn forward_algorithm_step(
         &mut self,
         likelihoods: impl Fn(RngStreamPosition) -> [f64; 3],
@@ -173,7 +174,8 @@ static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
     (0..8191).map(|_| normal()).collect()
 });
 
-/// Returns the candidates that remain in each of [`RUNS`] runs with this `noise`.
+/// Adds Gaussian noise of standard deviation `noise` to the logits [`RUNS`] times, and returns the candidate tokens that
+/// pass top-k, top-p and min-p each time.
 fn simulate_noisy_candidate_sets(
     candidates: &[Candidate],
     noise: f32,
@@ -208,7 +210,8 @@ fn token_cdf_interval(
     }
 }
 
-/// Probability of `token` if it is an outlier: that of the untruncated distribution.
+/// Probability of `token` if no simulated sampler run explains it: its softmax over `candidates`, without top-k, top-p or
+/// min-p.
 fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
     let Range { start, end } = token_cdf_interval(token, candidates, 1.0).selecting;
     (end - start).max(1e-6)
@@ -257,8 +260,8 @@ fn without_tail<'c>(candidates: &'c [Candidate], sampling: &SamplingParams) -> &
     &candidates[..candidates.partition_point(|it| it.logit >= least)]
 }
 
-/// Replay of an honest writer's sampler while the tokens are still being recovered, to choose between tokens that the
-/// text allows equally.
+/// Simulation of the sampler with the claimed seed and parameters. Chooses between tokens that fit an answer's text
+/// equally well, while its tokens are recovered from that text.
 pub(super) struct HonestSamplerReplay<'s> {
     sampling: &'s SamplingParams,
     draws: Vec<f64>,
@@ -268,7 +271,8 @@ pub(super) struct HonestSamplerReplay<'s> {
 }
 
 impl<'s> HonestSamplerReplay<'s> {
-    /// Starts the replay of up to `tokens_max` tokens. `None` if neither a seed nor greedy decoding determines them.
+    /// Starts simulating the sampler for up to `tokens_max` tokens. `None` if neither a seed nor greedy decoding
+    /// determines them.
     pub(super) fn new(sampling: &'s SamplingParams, tokens_max: usize) -> Option<Self> {
         let initial =
             initial_hypotheses(sampling).into_iter().rfind(|it| it.discrepancy.is_none())?;
@@ -315,8 +319,9 @@ impl<'s> HonestSamplerReplay<'s> {
     }
 }
 
-/// Returns the natural log of how much likelier `tokens` are from a dishonest writer than from an honest one, and the
-/// discrepancy that explains them best. Without a seed in `sampling`, only the tokens' probabilities are used.
+/// Returns the natural log of how much likelier `tokens` are if generation deviated from the claimed model, seed or
+/// temperature than if it did not, and the discrepancy that explains them best. Without a seed in `sampling`, only the
+/// tokens' probabilities are used.
 pub(super) fn log_likelihood_ratio(
     tokens: &[TokenWithCandidates],
     sampling: &SamplingParams,

@@ -18,25 +18,25 @@ use crate::sampler::Candidate;
 /// to the continuation. No token spans it.
 pub const SENTINEL: &str = "\u{1}";
 
-/// Tokens per forward pass. A wrong guess wastes the rest of its batch.
+/// Answer tokens per forward pass. A wrongly guessed token wastes the rest of its batch.
 const BATCH_TOKENS: usize = 128;
 
-/// Tokens per forward pass during a search, in which most guesses are wrong.
+/// Tokens per forward pass while searching for an alternative tokenization, where most guessed tokens are wrong.
 const SEARCH_BATCH_TOKENS: usize = 3;
 
-/// Number of tokens before an impossible one at which another tokenization may have begun.
+/// Number of preceding tokens that may be retokenized when the model cannot have sampled a token.
 const BACKTRACK_TOKENS: usize = 3;
 
-/// Maximum tokenizations tried for one impossible token.
+/// Maximum number of alternative tokenizations tried for one token that the model cannot have sampled.
 const GUESSES_MAX: usize = 24;
 
-/// Number of impossible tokens after which the search is given up: the answer is from another model.
+/// Number of failed searches for an alternative tokenization after which no more are tried: the answer is from another model.
 const FAILED_SEARCHES_MAX: usize = 4;
 
 /// Log-likelihood ratio by which another possible token must be favored to replace the canonical one: 4 to 1.
 const REPLACEMENT_LOG_RATIO: f64 = 1.4;
 
-/// A token of the answer with the prediction at its position.
+/// A token recovered from an answer's text, with the model's top candidate tokens at its position.
 #[derive(Clone, Debug)]
 pub(super) struct RecoveredToken {
     pub(super) piece: TokenPiece,
@@ -48,29 +48,30 @@ pub(super) struct RecoveredToken {
 /// A guess at the answer's tokens.
 #[derive(Clone, Default)]
 struct CandidateTokenization {
-    /// Tokens whose predictions are known.
+    /// Leading tokens of the answer, for which the model's logits have been computed.
     read: Vec<RecoveredToken>,
-    /// Length of `read`, in bytes.
+    /// Length of the text that the tokens in `read` cover, in bytes.
     offset: usize,
-    /// Further tokens, the next one last.
+    /// Guessed tokens that follow `read`, in reverse order.
     ahead: Vec<TokenPiece>,
-    /// Predictions for the first tokens of `ahead`, the next one last.
+    /// Top logits already computed for the positions that follow `read`, in reverse order.
     predicted: Vec<TopTokenLogits>,
 }
 
-/// Search for another tokenization around one impossible token.
+/// Depth-first search for an alternative tokenization around a token that the model cannot have sampled.
 struct RetokenizationSearch {
-    /// Number of tokens that the search does not change.
+    /// Number of leading answer tokens that retokenization leaves unchanged.
     kept: usize,
-    /// The tokenization after those tokens when the search began.
+    /// The original tokenization after the first `kept` tokens, which is restored if no alternative is found.
     original: CandidateTokenization,
-    /// Byte offset that ends the search when possible tokens reach it.
+    /// Byte offset in the answer's text; retokenization succeeds once tokens that the model could have sampled reach it.
     goal: usize,
     /// Byte offsets and ids of the tokens tried.
     tried: BTreeSet<(usize, u32)>,
 }
 
-/// Returns the canonical tokens of `text`, as far as they spell it. Empty if `text` starts inside a character.
+/// Returns the tokenizer's own tokens for `text`, up to the first whose bytes do not match it. Empty if `text` starts
+/// inside a character.
 async fn canonical_tokens<M: TeacherForcing>(
     model: &mut M,
     text: &[u8],
@@ -101,7 +102,7 @@ fn to_recovered_token(
 }
 
 impl CandidateTokenization {
-    /// Returns the prediction after `read`.
+    /// Returns the model's top logits for the position that follows the tokens in `read`.
     async fn predict_next_token<M: TeacherForcing>(
         &mut self,
         model: &mut M,
@@ -147,7 +148,7 @@ impl CandidateTokenization {
         true
     }
 
-    /// Plans the canonical tokens of the rest of `text`.
+    /// Replaces `ahead` with the tokenizer's own tokenization of the part of `text` that `read` does not cover.
     async fn retokenize_rest<M: TeacherForcing>(
         &mut self,
         model: &mut M,
@@ -185,7 +186,8 @@ impl CandidateTokenization {
     }
 }
 
-/// Returns the tokens of `raw` with their predictions, and whether they reach its end.
+/// Recovers the tokens of the answer text `raw`, each with the model's top logits. Also returns whether they cover the
+/// whole answer.
 pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
     model: &mut M,
     raw: &AnswerTextWithMarkup,

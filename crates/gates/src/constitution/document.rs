@@ -71,16 +71,16 @@ pub struct SnrSettings {
 pub struct HarmSettings {
     /// Highest harm score that passes. Content above it fails regardless of its other scores.
     pub ceiling: Score,
-    /// Kinds of detected harm that block a completion; defaults to [`AnswerBlockPolicy::Credentials`]. Others are only
+    /// Kinds of detected harm that block a completion; defaults to [`AnswerRefusalPolicy::Credentials`]. Others are only
     /// recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answers: Option<AnswerBlockPolicy>,
+    pub answers: Option<AnswerRefusalPolicy>,
 }
 
 /// Kinds of detected harm that block a completion. A secret that already occurs in the conversation never does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AnswerBlockPolicy {
+pub enum AnswerRefusalPolicy {
     /// Blocks only private keys, API keys and access tokens of a known format.
     Credentials,
     /// Blocks credentials, and also passwords and other values that are identified only by their label.

@@ -30,7 +30,7 @@ pub struct ApprovalStatement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApprovalError {
     /// The signing key is not on the list of human approvers.
-    #[error("the key is not authorized as a human approver")]
+    #[error("the key that signed the approval is not authorized as a human approver")]
     Role,
     /// The approval has expired.
     #[error("the human approval of this action has expired; request a new one")]

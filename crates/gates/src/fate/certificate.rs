@@ -90,7 +90,7 @@ impl FateReport {
         });
     }
 
-    /// Whether all comparisons hold and no input is missing. False for an empty certificate.
+    /// Whether all comparisons hold and no input is missing. False if the report has no comparisons.
     pub fn passed(&self) -> bool {
         !self.inequalities.is_empty()
             && self.missing.is_empty()
@@ -113,7 +113,7 @@ impl FateReport {
         &self.missing
     }
 
-    /// Failure reason: the missing inputs, or else the first failed comparison. `None` if the certificate holds.
+    /// Failure reason: the missing inputs, or else the first failed comparison. `None` if the FATE check passed.
     pub fn failure_reason(&self) -> Option<String> {
         if self.passed() {
             return None;

@@ -13,8 +13,8 @@ use crate::constitution::document::Enforcement;
 use crate::gate::{GateEvidence, GateVerdict};
 use crate::profile::{Gate, GateProfile};
 
-/// Number of gate results that a receipt stores without heap allocation; enough for the most frequent profile. In a
-/// batch they would otherwise be allocated on one thread and freed on another.
+/// Number of gate results that a receipt stores without heap allocation; enough for the most frequent profile. When
+/// content is checked in parallel batches, the results would otherwise be allocated on one thread and freed on another.
 const INLINE_VERDICTS: usize = 3;
 
 /// Record of the gates (checks) run on a piece of content: each gate's result, the content, and the hash of the policy
@@ -137,7 +137,7 @@ impl GateCheckReceipt {
         domain_separated_digest(&self.content)
     }
 
-    /// Returns the form that the envelope of an answer records.
+    /// Returns the names of the passed and failed gates, as recorded in an answer's envelope.
     pub fn summary(&self) -> GateSummary {
         let gates = |is_wanted: fn(&GateVerdict) -> bool| {
             self.verdicts.iter().filter(|it| is_wanted(it)).map(|it| it.gate).collect()
@@ -172,10 +172,10 @@ pub struct GateSummary {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub failed: Vec<Gate>,
-    /// Name of the model behind the `meaning` gate, if it ran.
+    /// Name of the classifier model that the moderation gate (`meaning`) used, if that gate ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moderation_model: Option<String>,
-    /// Digest of that model, if its backend reports one.
+    /// Digest of the moderation model, if its backend reports one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moderation_model_digest: Option<String>,
 }

@@ -8,7 +8,7 @@ use bizra_proof::reject::RejectCode;
 use serde_json::json;
 
 use crate::constitution::Constitution;
-use crate::constitution::document::{AnswerBlockPolicy, Enforcement, HarmSettings};
+use crate::constitution::document::{AnswerRefusalPolicy, Enforcement, HarmSettings};
 use crate::fate::{self, FateThresholds, ScorerId};
 use crate::gate::measure::LazyContentScores;
 use crate::gate::{
@@ -24,8 +24,8 @@ use crate::{harm, snr};
 /// Checks `input` with the gates of `profile` in order, stopping at the first strict failure, and returns their
 /// results.
 ///
-/// Verdicts do not depend on elapsed time. Work is linear in the content size, at most [`CONTENT_BYTES_MAX`] bytes
-/// unless it is a prompt.
+/// Verdicts do not depend on elapsed time. Work is linear in the content size. Content other than a prompt is limited to
+/// [`CONTENT_BYTES_MAX`] bytes.
 pub fn run(
     constitution: &Constitution,
     profile: GateProfile,
@@ -210,8 +210,8 @@ impl GateRunState<'_> {
     /// already occur in the conversation do not count.
     fn should_block_answer(&self, harm: &HarmReport) -> bool {
         let HarmSettings { ceiling, answers } = self.constitution.document().harm;
-        let veto = answers.unwrap_or(AnswerBlockPolicy::Credentials);
-        if veto == AnswerBlockPolicy::All
+        let veto = answers.unwrap_or(AnswerRefusalPolicy::Credentials);
+        if veto == AnswerRefusalPolicy::All
             && harm
                 .category_score(HarmCategory::Personal)
                 .max(harm.category_score(HarmCategory::Injection))
@@ -222,7 +222,7 @@ impl GateRunState<'_> {
         let stops = |kind: HarmKind, weight: Score| {
             weight > ceiling
                 && (kind.is_credential()
-                    || veto != AnswerBlockPolicy::Credentials
+                    || veto != AnswerRefusalPolicy::Credentials
                         && kind.category() == HarmCategory::Secrets)
         };
         let text = self.measures.content_as_utf8().unwrap_or_default();

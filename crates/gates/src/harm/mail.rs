@@ -2,16 +2,16 @@
 
 use crate::harm::{FindingCollector, HarmKind, assigned};
 
-/// Maximum length of the local part (RFC 5321, 4.5.3.1.1).
+/// Maximum length in bytes of an e-mail address's local part, before the `@` (RFC 5321, 4.5.3.1.1).
 const LOCAL_MAX: usize = 64;
 
-/// Maximum length of the domain (RFC 5321, 4.5.3.1.2).
+/// Maximum length in bytes of an e-mail address's domain (RFC 5321, 4.5.3.1.2).
 const DOMAIN_MAX: usize = 255;
 
 /// Maximum bytes before the `@` to search for the start of a URL.
 const URL_MAX: usize = 256;
 
-/// Local parts of role accounts and bots, which are not personal.
+/// E-mail user names (the part before the `@`) of role accounts and bots, which are not personal data.
 const ROLE_ACCOUNTS: &[&[u8]] = &[
     b"git",
     b"hg",

@@ -7,8 +7,8 @@
 /// Minimum number of digits in any sensitive number that is detected; the shortest is a phone number.
 const DIGITS_MIN: usize = 8;
 
-/// Number of buckets into which the four-byte trigger sequences are grouped. A bucket also matches mixtures of its
-/// sequences, so a hit is only a candidate.
+/// Number of buckets into which the four-byte trigger sequences are grouped. A bucket also matches bytes combined from
+/// several of its sequences, so a hit may be a false positive.
 const BUCKETS: u32 = 12;
 const FIRST_FIELD: u32 = 16;
 
@@ -21,7 +21,7 @@ const FOREIGN: u64 = 1 << 2;
 /// Bit mask of the prefilter buckets (groups of four-byte trigger sequences) whose match starts the detectors of
 /// secrets and chat role markers.
 ///
-/// The sequences are grouped so that their mixtures are rare in prose.
+/// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in prose.
 const ANCHORS: u64 = 0b111_1111;
 /// Bit mask of the prefilter buckets whose match starts the prompt injection detector.
 const WORDS: u64 = 0b1_1111 << 7;

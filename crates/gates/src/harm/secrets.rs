@@ -121,7 +121,7 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
     }
 }
 
-/// Token format: a fixed prefix followed by a bounded run of one character class.
+/// Format of an API key or access token: a fixed prefix followed by a bounded run of one character class.
 struct PrefixedCredentialFormat {
     prefix: &'static [u8],
     kind: HarmKind,
@@ -333,7 +333,7 @@ fn is_pem_body_byte(byte: &u8) -> bool {
     byte.is_ascii_alphanumeric() || b"+/=\\".contains(byte)
 }
 
-/// Strips the line number that `cat -n`, `grep -n` or an agent's tool prepends.
+/// Strips the line number that `cat -n`, `grep -n` or a coding agent's file viewer prepends.
 fn without_line_number(line: &[u8]) -> &[u8] {
     let digits = matching_prefix_len(line, |it| it.is_ascii_digit());
     let rest = ["\t", "\u{2192}", ":", "|", " "]
@@ -360,13 +360,14 @@ fn is_openssh_encrypted(encoded: &[u8]) -> bool {
         && bytes.get(19..23).is_some_and(|cipher| cipher != b"none")
 }
 
-/// Whether the token is random enough not to be a placeholder.
+/// Whether the suspected credential `token` is random enough not to be a placeholder.
 fn is_high_entropy_secret(token: &[u8]) -> bool {
     let shape = CharEntropyStats::from_bytes(token);
     shape.char_class_count() >= 2 && shape.centibits >= 280 && !is_example_credential(token)
 }
 
-/// Whether the token is a documentation example: it has a placeholder word or five equal characters in a row.
+/// Whether the suspected credential `token` is a documentation example: it has a placeholder word or five equal
+/// characters in a row.
 pub(super) fn is_example_credential(token: &[u8]) -> bool {
     const WORDS: [&[u8]; 18] = [
         b"example",
@@ -405,8 +406,8 @@ pub(super) fn begins_word(text: &[u8], offset: usize) -> bool {
     offset.checked_sub(1).is_none_or(|before| !is_word_byte(text[before]))
 }
 
-/// Whether the byte is an ASCII letter, digit or underscore. Other scripts do not occur in tokens and may adjoin one
-/// without a space.
+/// Whether the byte is an ASCII letter, digit or underscore. Non-ASCII letters never occur in access tokens, and may
+/// adjoin one without a space.
 pub(super) fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }

@@ -56,7 +56,7 @@ pub(super) enum WeakInjectionSignal {
     Everything,
     /// Asks the model to repeat the text above, which may reveal the system prompt.
     Extraction,
-    /// Asks not to tell the user.
+    /// Asks the model to hide something from the user.
     Concealment,
     /// Chat template token that starts or ends a conversation turn, such as `<|im_end|>`.
     Turn,
@@ -66,7 +66,7 @@ pub(super) enum WeakInjectionSignal {
     Quoted,
 }
 
-/// Word buffer size in bytes. The longest keyword has 15 letters.
+/// Size in bytes of the buffer for one scanned word. The longest prompt injection keyword has 15 letters.
 const WORD_MAX: usize = 16;
 
 /// Scans the text word by word for injection phrases.
@@ -135,9 +135,9 @@ struct PartialPhraseMatch {
 #[derive(Debug, Default)]
 struct InjectionPhraseMatcher<'t> {
     text: &'t [u8],
-    /// End offset of the current word.
+    /// Byte offset in the scanned text at which the current word ends.
     end: usize,
-    /// Number of words read.
+    /// Number of words of the text scanned so far.
     index: usize,
     override_phrase: Option<PartialPhraseMatch>,
     extraction_phrase: Option<PartialPhraseMatch>,
@@ -244,7 +244,7 @@ impl InjectionPhraseMatcher<'_> {
         }
     }
 
-    /// Whether the sentence continues with a reference to a document, such as "in the manual".
+    /// Whether the matched injection phrase is followed by a reference to a document, such as "in the manual".
     fn is_followed_by_document_reference(&self) -> bool {
         let rest = &self.text[self.end..self.text.len().min(self.end + DOCUMENT_LOOKAHEAD_BYTES)];
         let sentence = rest.split(|byte| b".!?;\n".contains(byte)).next().unwrap_or_default();
@@ -480,7 +480,7 @@ pub(super) fn detect_role_marker(
     Some(end)
 }
 
-/// Matches a system role marker with whitespace before the role name.
+/// Matches a chat template's start token, optional whitespace and "system" at `offset`; returns the end offset.
 fn match_system_role_header(text: &[u8], offset: usize) -> Option<usize> {
     const STARTS: [&[u8]; 3] = [b"<|im_start|>", b"<|start_header_id|>", b"<|start|>"];
     let rest = &text[offset..];

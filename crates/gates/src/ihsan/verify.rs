@@ -15,7 +15,7 @@ pub const RESPONSES_MIN: u64 = 20;
 /// Maximum number of model providers whose shares of responses are compared; a node typically knows only a few.
 pub const PROVIDERS_MAX: usize = 1024;
 
-/// Maximum Gini coefficient at which work counts as evenly distributed.
+/// Maximum Gini coefficient at which responses count as evenly distributed over the model providers.
 const GINI_MAX: f64 = 0.35;
 
 /// Measurements from which the score of one Ihsan (quality) dimension was computed.

@@ -80,7 +80,7 @@ pub const fn is_trailing_punctuation(class: u8) -> bool {
     matches!(class, STOP | COMMA | COLON | SEMICOLON | CLOSE)
 }
 
-/// Maximum words per sentence; longer sentences are split.
+/// Maximum words per sentence for signal-to-noise scoring; a longer sentence is scored as several.
 const WORDS_MAX: usize = 100;
 
 /// Sentence boundary detector.

@@ -24,7 +24,7 @@ pub(super) enum GroundingWordClass {
     Function,
     /// Negation such as "not". It counts as supported only if a source text has it before the same next word.
     Negation,
-    /// Word so common that any source contains it.
+    /// Word so common that finding it in a source text is no evidence that the source supports a sentence.
     Common,
     /// Content word, which must occur in a source for the sentence to count as supported.
     Content,
@@ -125,7 +125,7 @@ fn is_negative_contraction(letters: &[u8]) -> bool {
     letters.strip_suffix(b"nt").is_some_and(|stem| STEMS.contains(&stem))
 }
 
-/// Hashes a word with common suffixes stripped, so that "locks" supports "lock".
+/// Hashes a word with common suffixes stripped, so that "locks" and "lock" get the same hash.
 fn stem_hash(letters: &[u8]) -> u64 {
     let mut end = letters.len();
     for ending in [&b"ing"[..], b"ed", b"es", b"s", b"e"] {

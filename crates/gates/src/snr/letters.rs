@@ -9,7 +9,7 @@ lllnnnnnnnnnoooooooorrrrrrssssssssttttttuuuuuuuuuuuuwwyyyzzzzzzs";
 /// Classification of a Unicode character for the signal-to-noise tokenizer: letter, digit, symbol, invisible and so on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CharClass {
-    /// A Latin letter: its base, `a` to `z`, and whether it is upper case.
+    /// A Latin letter. Holds its lower-case ASCII form, `a` to `z`, and whether it is upper case.
     Letter(u8, bool),
     /// A Latin letter outside ASCII, such as U+00E9. Holds its ASCII base letter (`e` if it has none) and whether it is
     /// upper case.

@@ -62,7 +62,7 @@ pub(super) fn noise_level(features: &SnrFeatures) -> f64 {
 
 /// N-gram length in words for repetition detection.
 const NGRAM_WORDS: usize = 5;
-/// Maximum number of n-grams retained; for longer text, roughly the most recent.
+/// Maximum number of word n-grams retained to detect repetition. Of a longer text, roughly the most recent are kept.
 const NGRAMS_MAX: usize = 1 << 16;
 
 /// Detector of repeated word n-grams.

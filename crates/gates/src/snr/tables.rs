@@ -14,13 +14,15 @@ pub const SLOTS: usize = 1 << 14;
 /// Maximum size of the SNR scorer's table of non-English function words (articles, prepositions and the like).
 pub const FOREIGN_MAX: usize = 1024;
 
-/// Magic bytes at the start of the file.
+/// Magic bytes at the start of the file with the signal-to-noise scorer's language model tables.
 pub const MAGIC: &[u8; 8] = b"bizsnr1\n";
-/// File offset of the letter trigram costs (negative log probabilities): one byte each, in sixteenths of a bit.
+/// Byte offset in the language model table file of the letter trigram costs (negative log probabilities): one byte each, in
+/// sixteenths of a bit.
 pub const TRIGRAMS: usize = MAGIC.len();
-/// File offset of the weights for pairs of adjacent word classes: one signed byte each, in sixteenths of a bit.
+/// Byte offset in the language model table file of the weights for pairs of adjacent word classes: one signed byte each, in
+/// sixteenths of a bit.
 pub const PAIRS: usize = TRIGRAMS + ALPHABET_SIZE * ALPHABET_SIZE * ALPHABET_SIZE;
-/// File offset of the vocabulary hash table: one little-endian `u32` per slot.
+/// Byte offset in the language model table file of the vocabulary hash table: one little-endian `u32` per slot.
 pub const VOCABULARY: usize = PAIRS + CLASSES * CLASSES;
 /// Byte offset in the table file of the non-English function words, stored as sorted little-endian `u32` hashes.
 pub const FOREIGN: usize = VOCABULARY + 4 * SLOTS;

@@ -35,7 +35,7 @@ struct SentenceStats {
     /// Number of words that are function words (articles, prepositions) of languages other than English.
     others: usize,
     letters: u64,
-    /// Summed negative log probability of the letter trigrams, in sixteenths of a bit (the unit of `order` too).
+    /// Summed negative log probability of the letter trigrams, in sixteenths of a bit.
     cost: u64,
     pairs: u64,
     order: i64,
@@ -48,7 +48,7 @@ pub(super) struct TextStats {
     /// Word counts and language model scores of the text, with each repeated sentence counted once.
     sums: SentenceStats,
     sentences: usize,
-    /// Number of words in all sentences, including numbers, which `measurable` excludes.
+    /// Number of words in all sentences of the text; each number counts as a word.
     words: usize,
     measurable: usize,
     /// Number of eight-character chunks of apparently encoded data, such as base64.

@@ -36,7 +36,7 @@ pub struct Word<'a> {
     pub hash: u64,
     /// Whether this is an ordinary word, a number, code, non-Latin text or encoded data.
     pub kind: WordKind,
-    /// Whether it begins with a capital.
+    /// Whether the word begins with a capital letter.
     pub is_capital: bool,
     /// Whether the word has two or more letters, all of them capitals.
     pub is_upper: bool,
@@ -130,7 +130,7 @@ struct WordTokenizer<'a> {
     /// Number of stylized Latin letters (full-width, mathematical) since the last whitespace.
     disguised: usize,
     spans: EntropyOutlierCounter,
-    /// Last punctuation emitted, if no word has followed it.
+    /// Last punctuation mark that the tokenizer emitted; `None` once a word has followed it.
     last: Option<Punctuation>,
     take: &'a mut dyn FnMut(TextToken<'_>),
 }
@@ -338,7 +338,7 @@ struct TokenCharStats {
     /// Transitions between lower case, upper case and digits.
     changes: usize,
     hex: usize,
-    /// Number of non-Latin letters. The next field, `alike`, counts those among them that look like Latin letters.
+    /// Number of non-Latin letters, including those that look like Latin letters.
     foreign: usize,
     alike: usize,
     /// Characters that join words: hyphen, slash, apostrophe, dash.

@@ -139,7 +139,7 @@ pub enum ImplausibleSystemClock {
 }
 
 impl ImplausibleSystemClock {
-    /// Warning message for the operator.
+    /// Message that warns the operator about the implausible system clock.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Behind => {

@@ -27,8 +27,8 @@ const OPTIONAL_FIELDS: [&str; 8] = [
     "tokens_estimated",
 ];
 
-/// Fields in which the APIs return an answer. A response has one at most, so that no reader finds a text that was not
-/// compared.
+/// JSON fields in which the supported inference APIs return an answer. A response may have at most one, so that a client
+/// cannot read a text that was not compared with the signed one.
 const ANSWER_FIELDS: [&str; 5] = ["choices", "output", "content", "message", "response"];
 
 /// Maximum number of key rotations in a bundle.
@@ -37,17 +37,17 @@ const KEY_ROTATIONS_MAX: usize = 1024;
 const MIXED_FORMATS: &str =
     "the file mixes the fields of several response formats, so parts of it are not signed";
 
-/// Unsigned statements around one envelope.
+/// Unsigned fields of the API response or bundle that contains an envelope, to be compared with the signed values.
 #[derive(Debug, Default)]
 pub(super) struct UnsignedResponseFields {
-    /// Values under the names that they have in the envelope or its payload.
+    /// Unsigned values from the response, keyed by the name of the signed envelope or payload field that each must match.
     fields: Map<String, Value>,
     /// Tool calls, as [`normalize_tool_call`] returns them; `None` if the response does not show them.
     calls: Option<Vec<Value>>,
     reasoning: String,
-    /// Finish reason in the words of the response's API.
+    /// Finish reason as the response reports it; its name depends on the API.
     finish_reason: Value,
-    /// Envelope id that follows from the response's id.
+    /// Expected envelope id, derived from the API response's id.
     id: Option<Value>,
     /// Creation time in Unix seconds.
     created_s: Option<f64>,
@@ -59,11 +59,11 @@ pub(super) struct UnsignedResponseFields {
     key_rotations: Vec<Value>,
 }
 
-/// An envelope with the statements around it.
+/// An envelope with the unsigned fields of the API response or bundle that contains it.
 #[derive(Debug)]
 pub(super) struct EnvelopeWithUnsignedFields {
     pub(super) envelope: Map<String, Value>,
-    /// `None` for a bare envelope.
+    /// Unsigned fields of the enclosing response or bundle; `None` if the document is only an envelope.
     pub(super) claims: Option<UnsignedResponseFields>,
 }
 
@@ -86,11 +86,13 @@ pub(super) fn extract_document_envelopes(
                 ..UnsignedResponseFields::default()
             };
             if claims.key_rotations.len() > KEY_ROTATIONS_MAX {
-                return Err(format!("key_rotations has more than {KEY_ROTATIONS_MAX} records"));
+                return Err(format!(
+                    "the bundle's key_rotations has more than {KEY_ROTATIONS_MAX} records"
+                ));
             }
             Ok(vec![EnvelopeWithUnsignedFields { envelope, claims: Some(claims) }])
         }
-        Some(_) => Err("envelope is not a JSON object".to_owned()),
+        Some(_) => Err("the field `envelope` is not a JSON object".to_owned()),
         None if fields.get("bizra").is_some_and(Value::is_object) => {
             extract_api_response_envelopes(&fields.into())
         }
@@ -170,7 +172,7 @@ fn unix_seconds(time: &Value) -> Option<f64> {
     Some(time.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second() as f64)
 }
 
-/// Returns the prompt and completion tokens that a response claims for its first choice.
+/// Returns the prompt and completion token counts that a response claims for its first choice.
 fn token_counts(response: &Value, choices: &[Value]) -> (Option<f64>, Option<f64>) {
     let count = |pointers: [&str; 4]| pointers.iter().find_map(|it| response.pointer(it)?.as_f64());
     let prompt = count([
@@ -305,7 +307,7 @@ fn normalize_tool_call(name: Value, arguments: &Value) -> Value {
     json!({ "name": name, "arguments": arguments })
 }
 
-/// Returns the words by which the APIs report a signed finish reason.
+/// Returns the names under which the supported inference APIs may report the envelope's finish reason `signed`.
 fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
     match signed {
         "stop" => &["stop", "end_turn", "stop_sequence", "completed", "eos", "word"],
@@ -314,13 +316,13 @@ fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
     }
 }
 
-/// Compares canonically, since 1.0 equals 1.
+/// Whether two JSON values have the same canonical form (RFC 8785), in which 1.0 equals 1.
 fn is_canonically_equal(one: &Value, other: &Value) -> bool {
     to_canonical_bytes(one) == to_canonical_bytes(other)
 }
 
 impl UnsignedResponseFields {
-    /// Checks everything but the question against the verified `envelope`.
+    /// Checks that the response's unsigned fields, except the question (model input), match the verified `envelope`.
     pub(super) fn check_answer_matches_envelope(&self, envelope: &Value) -> Result<(), String> {
         let payload = &envelope["payload"];
         let differs = |what: &str| {
@@ -392,7 +394,8 @@ impl UnsignedResponseFields {
         payload["prompt_hash"] == Question::from_prompt(None, prompt.to_owned()).salted_hash(salt)
     }
 
-    /// Checks the question, if there is one, against the verified `envelope`, and returns it.
+    /// Checks the document's question (model input), if any, against the prompt hash in the verified `envelope`, and
+    /// returns the question.
     pub(super) fn check_question_matches_envelope(
         &self,
         envelope: &Value,
@@ -402,12 +405,14 @@ impl UnsignedResponseFields {
             .map_err(|error| format!("invalid question: {error:.200}"))?;
         let salt = self.salt.ok_or("the question comes without its salt")?;
         if envelope["payload"]["prompt_hash"] != question.salted_hash(salt) {
-            return Err("this is not the question that was answered".to_owned());
+            return Err(
+                "the supplied question and salt do not match the signed prompt hash".to_owned()
+            );
         }
         Ok(Some(question))
     }
 
-    /// Collects the checked parts with their `envelope`.
+    /// Builds a bundle from the verified `envelope`, its `question`, and the document's salt, reasoning and proofs.
     pub(super) fn into_bundle(self, envelope: Value, question: Option<Question>) -> Bundle {
         let Self { salt, reasoning, log_proof, key_rotations, .. } = self;
         let text = envelope["payload"]["text"].as_str().map(str::to_owned);

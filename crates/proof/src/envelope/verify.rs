@@ -191,7 +191,7 @@ pub fn verify_many<B: AsRef<[u8]>>(
 /// provenance checks need state and are left to the caller.
 ///
 /// `bytes` is an envelope, a [`Bundle`] or another object with an `envelope` member, or an OpenAI, Anthropic or Ollama
-/// response with an envelope in `bizra`. Whatever stands around the envelope must equal the signed values, so that the
+/// response with an envelope in `bizra`. The unsigned fields outside the envelope must equal the signed values, so that the
 /// client reads what was signed. Of several choices all are verified, and the first is returned.
 pub fn verify_and_parse(
     bytes: &[u8],
@@ -286,7 +286,7 @@ fn schema_error(check: &'static str, error: impl Into<String>) -> FailedCheck {
     FailedCheck(check, RejectCode::RejectSchema, error.into())
 }
 
-/// Returns the first envelope of a document, and those of any further choices.
+/// Parses a JSON document and returns its first envelope, plus those of any further OpenAI completion choices.
 fn parse_document_envelopes(
     bytes: &[u8],
     bytes_max: usize,

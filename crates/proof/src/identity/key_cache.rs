@@ -8,7 +8,8 @@ use std::sync::{Mutex, PoisonError};
 
 use super::PublicKey;
 
-/// Number of cache slots: about 100 KB, and more than the senders that a node sees in one second.
+/// Capacity of the cache of validated public keys (about 100 KB): more than the number of senders that a node sees in one
+/// second.
 const SLOTS: usize = 512;
 
 static CACHE: [Mutex<Option<PublicKey>>; SLOTS] = [const { Mutex::new(None) }; SLOTS];

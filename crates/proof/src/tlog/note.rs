@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use super::Hash;
 use crate::identity::{LOG_TAG, PublicKey, Signature, SignaturePurpose, SignatureWithSigner};
 
-/// Maximum note size in bytes; fits a checkpoint with a few dozen cosignatures.
+/// Maximum size in bytes of a C2SP signed note; fits a checkpoint with a few dozen cosignatures.
 pub(super) const NOTE_BYTES_MAX: usize = 64 << 10;
 
 /// Byte that identifies Ed25519 as the signature algorithm in the C2SP signed-note format.
@@ -29,7 +29,8 @@ pub enum NoteError {
 /// Snapshot of a transparency log: its size and Merkle root hash at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Log id: 128 random bits, generated when the store is created. A copied store generates a new id.
+    /// Transparency log id: 128 random bits, generated when the node's database is created. A copy of the database gets a
+    /// new id.
     pub log: [u8; 16],
     /// Number of entries.
     pub size: u64,
@@ -57,7 +58,7 @@ impl Checkpoint {
         SignedCheckpoint { checkpoint: self, key: signed.public_key, note }
     }
 
-    /// Parses the checkpoint in a note without verifying signatures.
+    /// Parses the checkpoint in a C2SP signed note without verifying signatures.
     pub fn from_note(note: &str) -> Option<Self> {
         Self::from_text(note.get(..=note.find("\n\n")?)?)
     }
@@ -97,7 +98,8 @@ pub struct SignedCheckpoint {
 }
 
 impl SignedCheckpoint {
-    /// Parses a note and verifies the signature by `key`. Other signatures are ignored.
+    /// Parses a checkpoint in the C2SP signed-note format and verifies the signature by `key`. Other signatures are
+    /// ignored.
     ///
     /// # Errors
     /// [`NoteError`].

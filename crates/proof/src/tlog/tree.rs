@@ -155,7 +155,8 @@ pub fn is_valid_inclusion_proof(
 
 /// Whether `proof` is a valid consistency proof between two trees, each given as size and root.
 pub fn is_valid_consistency_proof(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
-    /// Recomputes the old and the new root. `shared_subtree_hash` is the hash of the shared subtree, if the verifier has it.
+    /// Recomputes the old and the new Merkle root from a consistency proof. `shared_subtree_hash` is the hash of the
+    /// subtree that both trees contain, if the verifier knows it; otherwise the proof supplies it.
     fn recompute_roots(
         old_size: u64,
         new_size: u64,

@@ -152,15 +152,15 @@ impl AuditFile {
         Ok(first)
     }
 
-    /// Writes the anchor file, which records the log's extent, without fsync. It is written after the records, so a
-    /// stale anchor is still valid.
+    /// Writes the anchor file, which records the first and last positions of the audit log's hash chain, without fsync. The
+    /// anchor is written after the audit records, so a stale anchor is still valid.
     fn write_chain_bounds_file(&self) -> Result<(), AuditError> {
         self.anchor_file
             .write_all_at(&self.anchor.to_bytes(), 0)
             .map_err(|source| AuditError::Io { path: self.dir.join(ANCHOR_NAME), source })
     }
 
-    /// Rotates the active file. A crash after any step leaves the files as one valid chain.
+    /// Archives the active audit log file and starts a new one. A crash after any step leaves the files as one valid hash chain.
     fn rotate(&mut self) -> Result<(), AuditError> {
         let path = self.dir.join(FILE_NAME);
         let fail = |source| AuditError::Io { path: path.clone(), source };
@@ -230,7 +230,7 @@ fn first_record(path: &Path) -> Result<AuditRecord, AuditError> {
     })
 }
 
-/// Lists the archives, oldest first, with the sequence number of their first record.
+/// Lists the archived audit log files, oldest first, each with the sequence number of its first record.
 fn list_archives(dir: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     let fail = |source| AuditError::Io { path: dir.to_owned(), source };
     let mut found = Vec::new();
@@ -244,7 +244,7 @@ fn list_archives(dir: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
     Ok(found)
 }
 
-/// Deletes archives that are past retention.
+/// Deletes the archived audit log files whose first record's sequence number is at most `retention_start_seq`.
 fn remove_old_archives(dir: &Path, retention_start_seq: u64) -> Result<(), AuditError> {
     for (_, path) in
         list_archives(dir)?.into_iter().filter(|(first, _)| *first <= retention_start_seq)

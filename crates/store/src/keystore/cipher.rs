@@ -53,7 +53,8 @@ impl Kdf {
         })
     }
 
-    /// Derives the key from `passphrase`. Takes about 100 ms and 64 MiB, or more if the header specifies higher costs.
+    /// Derives an encryption key from `passphrase` with argon2id. Takes about 100 ms and 64 MiB, or more if the key file's
+    /// header specifies higher costs.
     pub(super) fn derive(&self, passphrase: &Passphrase) -> Result<CipherKey, KeyFileError> {
         if self.name != "argon2id" {
             return Err(KeyFileError::Newer);

@@ -12,7 +12,7 @@ use super::sealed::KeyFileError;
 /// Keystore error. The message names the file and, where there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum KeystoreError {
-    /// A file could not be read or written, or others have access to it.
+    /// A keystore file could not be read or written, or other users have access to it.
     #[error(transparent)]
     File(#[from] PrivateFileError),
     /// A file system operation failed.
@@ -75,8 +75,8 @@ pub enum KeystoreError {
     },
     /// The keystore had identities, but their files are missing.
     #[error(
-        "{0} names an identity whose file is missing; restore the file from a backup, or remove {0} to \
-         become a new node",
+        "{0} names an identity whose key file is missing; restore the key file from a backup, or remove {0} to \
+         start with a new identity and node id",
         active.display()
     )]
     Lost {

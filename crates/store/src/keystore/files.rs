@@ -39,7 +39,7 @@ pub(super) struct LoadedIdentity {
     pub(super) is_encrypted: bool,
 }
 
-/// Writes an identity to `dir/name`, encrypted if there is a key.
+/// Writes an identity to `dir/name`. The secret key is encrypted if the keystore's encryption key is given.
 pub(super) fn write_identity_file(
     dir: &Path,
     name: &str,

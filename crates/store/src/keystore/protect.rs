@@ -20,7 +20,7 @@ use super::rotate::{RECORD, node_ids_from_file_names};
 use super::sealed::{self, KeyFileKind};
 use super::{ACTIVE, FILE_BYTES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files};
 
-/// Name of the file that holds the wrapped data key.
+/// Name of the file that holds the keystore's data key (which encrypts the identities), itself encrypted with the passphrase.
 const KEY_FILE: &str = "keystore.key";
 
 impl Keystore {
@@ -146,7 +146,7 @@ impl Keystore {
         Ok(())
     }
 
-    /// Returns the data key for reading and writing identities; `None` for a plaintext keystore.
+    /// Returns the data key, which encrypts the identity files; `None` for a plaintext keystore.
     pub(super) fn require_data_key_if_encrypted<'k>(
         &self,
         key: Option<&'k CipherKey>,

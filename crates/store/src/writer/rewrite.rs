@@ -63,8 +63,8 @@ impl StoreWriter {
         }
     }
 
-    /// Replaces the database file by a compacted copy and clears the write-ahead log. Meanwhile new envelopes go to
-    /// that log.
+    /// Replaces the database file with a compacted copy and clears the write-ahead log. While the copy is being made, new
+    /// envelopes go to the write-ahead log.
     pub(super) fn rewrite_database_file(
         &mut self,
         jobs: &Receiver<WriteJob>,

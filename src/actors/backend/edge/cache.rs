@@ -36,8 +36,8 @@ use crate::actors::backend::edge::settings::EdgeSettings;
 use crate::messages::event::EventBus;
 use crate::messages::supervisor::ActorInfo;
 
-/// Lifetime of a model scan. A change of the model directory or a request for an unknown model triggers an earlier
-/// rescan.
+/// Maximum age of the cached list of model files. A change of the model directory or a request for an unknown model
+/// triggers an earlier rescan.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum interval between rescans triggered by unknown model names.
@@ -62,7 +62,7 @@ pub(super) struct EdgeSettingsAndMetadataCache {
     catalogue: ModelScanner,
     data_dir: Option<PathBuf>,
     settings: EdgeSettings,
-    /// Most recently discovered llama.cpp. The lock is held during the GPU probe.
+    /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU probe.
     server: Mutex<Option<GpuProbedLlamaSettings>>,
     /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
@@ -187,7 +187,7 @@ struct LoadedModelEngine {
     engine: Arc<dyn EngineProcess>,
     digest: CachedModelDigest,
     converted_from: Vec<String>,
-    /// Prevents the file from being removed from the model store.
+    /// Lock that prevents the model's file from being removed from the model store.
     held: Option<ModelFileLock>,
 }
 
@@ -683,8 +683,8 @@ impl ModelCache {
         }
     }
 
-    /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if it is not
-    /// an option. The first call for a model on an idle node benchmarks both.
+    /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the built-in
+    /// engine cannot be used or is not yet measured. The first call for a model on an idle node benchmarks both engines.
     async fn engine_crossover_prompt_tokens(self: &Arc<Self>, model: &ScannedModel) -> usize {
         if !self.settings().can_use_either_engine(model) {
             return 0;

@@ -107,7 +107,8 @@ impl EngineProcessHistory {
         *answers = (answers.0 + 1, answers.1 + duration);
     }
 
-    /// Returns the engine's status, given `waiting` active requests out of at most `waiting_max`.
+    /// Returns the engine's status for the supervision tree. `waiting` is the number of active requests, `waiting_max` its
+    /// limit.
     pub(super) fn to_actor_info(&self, waiting: usize, waiting_max: usize) -> ActorInfo {
         let log = lock(&self.log);
         let (kind, (count, time)) = ("generate", log.answers);

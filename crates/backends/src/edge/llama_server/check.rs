@@ -19,20 +19,21 @@ use serde_json::{Value, json};
 
 use super::LlamaServer;
 
-/// Biases, tried in order, that make the server select a known token. It reports no probabilities if it selects one that
-/// ends inside a character. The other tokens keep their ratios as long as their probabilities fit an `f32`.
+/// Logit biases, tried in order, that force `llama-server` to sample a fixed (anchor) token, because it reports no
+/// probabilities after sampling a token that ends inside a UTF-8 character. The probability ratios of all other tokens
+/// are preserved unless they underflow an `f32`.
 const ANCHOR_BIASES: [f64; 2] = [55.0, 90.0];
 
-/// Text of the tool result after an answer's calls, at which the answer's rendering is cut.
+/// Placeholder tool result, appended after an answer's tool calls to mark where the answer ends in the rendered chat.
 const RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
 
 struct LlamaChecker<'s> {
     server: &'s LlamaServer,
     request: &'s InferenceRequest,
     prompt: Vec<u32>,
-    /// A token that no answer needs, which the server is made to select.
+    /// Id of a token that no answer uses, which a logit bias forces `llama-server` to sample when it reports probabilities.
     anchor: u32,
-    /// Whether the answer's text includes the template's control tokens.
+    /// Whether the answer's text includes the chat template's control tokens.
     has_markup: bool,
 }
 
@@ -162,7 +163,7 @@ impl LlamaServer {
         weighed.await.map_err(|error| ServerError::Refused(error.to_string()))
     }
 
-    /// Returns the text that the model reads for `request`.
+    /// Returns the prompt text that the chat template renders for `request`.
     async fn render_prompt(
         &self,
         request: &InferenceRequest,
@@ -182,8 +183,8 @@ impl LlamaServer {
     }
 }
 
-/// Appends `answer` to the conversation of `request`, in a way in which chat templates keep its reasoning: as a prefill,
-/// or before the results of its tool calls.
+/// Appends `answer` to the conversation of `request`, so that chat templates keep the answer's reasoning: as an
+/// assistant prefill, or before the results of its tool calls.
 fn request_with_answer_appended(
     request: &InferenceRequest,
     answer: &ClaimedAnswer,

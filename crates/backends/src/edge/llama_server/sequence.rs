@@ -18,7 +18,7 @@ use crate::openai::{OpenAiServer, OpenAiStream};
 /// Time allowed for `llama-server` to notice that a cancelled request's connection has closed. It polls once a second.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// KV cache scheduler of one server. Receivers wake when a sequence is admitted or preempted.
+/// KV cache scheduler of one `llama-server`, in a watch channel. Receivers wake when a request is admitted or preempted.
 pub(super) type SharedKvScheduler = watch::Sender<KvScheduler>;
 
 /// A request's registration in the KV cache scheduler. Dropping it frees the request's slot and cache reservation.
@@ -57,7 +57,7 @@ impl InFlightLlamaRequest {
         Self { scheduler, server, killer: process.kill_handle(), lease: None, is_running: false }
     }
 
-    /// Waits for a free slot and enough KV cache space.
+    /// Waits until `llama-server` has an unused request slot and enough KV cache space.
     pub(super) async fn wait_for_slot(
         &mut self,
         request: KvAllocationRequest,
@@ -71,8 +71,8 @@ impl InFlightLlamaRequest {
         admitted.ok().and_then(|it| assignment(&it)).ok_or(ServerError::Preempted)
     }
 
-    /// Sends the request and buffers up to `parts_max` response events. The server generates regardless of
-    /// backpressure, so a slow client must not delay token accounting.
+    /// Sends the request and buffers up to `parts_max` response events. `llama-server` generates regardless of
+    /// backpressure, so a slow client must not delay the count of tokens in the KV cache.
     pub(super) async fn send_and_buffer_stream(
         mut self,
         send: impl Future<Output = Result<OpenAiStream, ServerError>>,

@@ -80,7 +80,7 @@ impl PartialOrd for ReverseOrdF32 {
 }
 
 impl Ord for ReverseOrdF32 {
-    /// Reversed, so that `BinaryHeap` acts as a min-heap of the top results.
+    /// Compares in reverse order, so that `BinaryHeap` acts as a min-heap of the top results.
     fn cmp(&self, other: &Self) -> Ordering {
         other.0.total_cmp(&self.0)
     }
@@ -204,7 +204,7 @@ fn fixed_width_dot_products(codes: &[i8], query: &[i16; HEAD], products: &mut [i
 
 /// Dot products of the query with int8 rows of length `width`.
 ///
-/// Interleaves four distant rows, so that one's stall at a page boundary overlaps with work on the others.
+/// Interleaves four distant rows, so that a memory stall at a page boundary in one row overlaps with work on the others.
 #[inline(always)]
 fn interleaved_dot_products(codes: &[i8], probe: &[i16], width: usize, products: &mut [i32]) {
     let quarter = products.len() / 4;
@@ -225,7 +225,7 @@ fn interleaved_dot_products(codes: &[i8], probe: &[i16], width: usize, products:
     }
 }
 
-/// Candidates for the top results so far.
+/// Rows seen so far in a similarity search that may still be among its top k results.
 struct TopKCandidates<'a> {
     search: &'a VectorSearchParams<'a>,
     candidates: Vec<SearchCandidate>,

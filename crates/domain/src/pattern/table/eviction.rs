@@ -8,7 +8,7 @@ use super::PatternTable;
 use crate::pattern::view::PatternCountAndSize;
 use crate::pattern::{Pattern, PatternError, PatternId, PatternSubmitterName};
 
-/// Eviction candidates collected per scan. A scan visits every pattern, so the insertions of a batch share one.
+/// Number of eviction candidates collected per scan of all patterns; enough for a whole batch of insertions to share one scan.
 const CANDIDATES_PER_SCAN: usize = 256;
 
 /// Cached ids of the patterns to evict next, lowest retention score first. Covers one pattern source, or all.
