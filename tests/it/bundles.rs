@@ -343,7 +343,9 @@ async fn check_endpoint_tells_the_claimed_model_from_another() {
             "--api-key",
             client.token(),
             "--max-tokens",
-            "40",
+            "12",
+            "--answers",
+            "32",
         ];
         let (code, out) = fixture.bizra(&args).await;
         assert_eq!(code, expected, "{out}");
@@ -433,8 +435,11 @@ async fn a_stop_sequence_inside_a_word_and_a_saved_stream_are_not_forgeries() {
             .await;
         assert!(code == 0 || code == 4 && out.contains("none of the tokens"), "{seed}: {out}");
     }
-    for path in ["/v1/completions", "/api/generate"] {
-        let stream = fixture.post(path, &json!({ "prompt": PROMPT, "max_tokens": 4, "options": { "num_predict": 4 }, "stream": true })).await;
+    for (path, request) in [
+        ("/v1/completions", json!({ "prompt": PROMPT, "max_tokens": 4, "stream": true })),
+        ("/api/generate", json!({ "prompt": PROMPT, "options": { "num_predict": 4 } })),
+    ] {
+        let stream = fixture.post(path, &request).await;
         let file = fixture.dir.path().join("stream");
         std::fs::write(&file, stream.as_str().unwrap()).unwrap();
         for command in ["verify", "check"] {

@@ -144,6 +144,7 @@ with tempfile.TemporaryDirectory() as directory:
             with serve([args.binaries / "bizra-api", "--data-dir", home, "--model", args.model, "--port"], "/readyz") as node:
                 # The first check includes loading the model.
                 costs = sorted(it["check_ms"] / prefill_ms(node, it) for it in full_length(honest[1:]))
+            print(f"cost, to a prefill: median {statistics.median(costs):.2f}, least {costs[0]:.2f}, most {costs[-1]:.2f}", file=sys.stderr)
         shifted = []
         for shift in [-0.3, 0.3]:
             with shifted_temperature(url, shift) as proxy:
@@ -160,5 +161,3 @@ pairs = [b["evidence"]["log_likelihood_ratio"] > a["evidence"]["log_likelihood_r
 print(f"\nhonest answers refused: {sum(it['verdict'] == 'not accepted' for it in honest)} of {len(honest)}")
 print(f"cheaper quantization: AUC {statistics.mean(pairs):.4f} over {len(cheaper)} by {len(long_honest)} full-length answers")
 print(f"other temperature: found in {sum(it['verdict'] == 'not accepted' for it in shifted)} of {len(shifted)} full-length answers")
-if args.cost:
-    print(f"cost, to a prefill: median {statistics.median(costs):.2f}, mean {statistics.mean(costs):.2f}, most {costs[-1]:.2f}")

@@ -378,7 +378,7 @@ fn an_answer_for_clients_of_openai_says_nothing_else_than_its_envelope() {
         ("/choices", json!([{ "index": 0, "text": "hi" }]), None),
         ("/choices", last_of_a_stream, None),
         ("/choices/0/message/content", json!("ho"), Some(RejectCode::RejectHashMismatch)),
-        ("/choices", json!([choice("hi"), choice("ho")]), Some(RejectCode::RejectHashMismatch)),
+        ("/choices", json!([choice("hi"), choice("ho")]), Some(RejectCode::RejectSchema)),
         ("/choices", json!([]), Some(RejectCode::RejectHashMismatch)),
         ("/model", json!("n"), Some(RejectCode::RejectHashMismatch)),
         ("/usage/completion_tokens", json!(2), Some(RejectCode::RejectHashMismatch)),
