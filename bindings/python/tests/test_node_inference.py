@@ -90,7 +90,7 @@ def test_how_tokens_are_chosen_is_in_the_proof(node):
     answer = node.inference.generate(**SHORT, **chosen, seed=-1)
     parameters = json.loads(answer.envelope.payload)["parameters"]
     assert {name: parameters[name] for name in chosen} == chosen
-    assert parameters["seed"] is None
+    assert "seed" not in parameters, "greedy decoding needs none"
     assert answer.text != node.inference.generate(**SHORT).text
 
 

@@ -171,7 +171,7 @@ fn a_node_that_lost_its_identity_does_not_become_another() {
     let first = home.store.load_or_generate().unwrap()[0].clone();
     let (file, away) = (home.key_path(&first), home.dir.path().join("backup"));
     fs::rename(&file, &away).unwrap();
-    assert!(home.refusal().contains("restore the file from a backup, or remove"));
+    assert!(home.refusal().contains("restore the key file from a backup, or remove"));
     assert!(matches!(home.store.generate_identity(None, true), Err(KeystoreError::Lost { .. })));
     assert!(matches!(home.store.read_identities(), Err(KeystoreError::Lost { .. })));
     fs::rename(&away, &file).unwrap();
