@@ -142,7 +142,7 @@ impl BuiltInEngine {
         .await
     }
 
-    /// Checks whether this model generated `answer` at time `now`; see [`bizra_engine::check::check_answer`].
+    /// Checks whether this model generated `answer` at time `now`; see [`bizra_engine::check::check_model_generated_answer`].
     ///
     /// # Errors
     /// If prompt and answer exceed the context window, the chat template rejects them, or the engine exits.
