@@ -4,7 +4,7 @@
 
 CHEAPER is MODEL in the next cheaper quantization (llama-quantize --allow-requantize). Honest answers come from every
 LLAMA_SERVER, on one and two threads. The first also writes the dishonest answers, and checks a model that the built-in
-engine cannot run. Seeds are random, and none of these prompts was used to choose the check's constants.
+engine cannot run. Seeds are random. The check's noise levels and threshold were chosen on other prompts.
 """
 
 import argparse
