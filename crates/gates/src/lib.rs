@@ -15,7 +15,7 @@
 //!
 //! let (constitution, context) = (Constitution::default(), GateContext::default());
 //! let check = |text: &'static str| {
-//!     gate::run(&constitution, GateProfile::InferenceOutput, GateInput::text(text), &context)
+//!     gate::run(&constitution, GateProfile::InferenceOutput, GateInput::from_plain_text(text), &context)
 //! };
 //! assert!(check("The capital of France is Paris.").passed());
 //!

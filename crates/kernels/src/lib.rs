@@ -11,7 +11,7 @@
 //! let keys = [0.5, 0.5, 0.5, 0.5]; // [tokens, head_dim]
 //! let values = [2.0, 0.0, 4.0, 8.0];
 //! let mut out = [0.0; 2];
-//! bizra_kernels::attend(&query, &keys, &values, &mut out);
+//! bizra_kernels::single_query_attention(&query, &keys, &values, &mut out);
 //! assert_eq!(out, [3.0, 4.0]);
 //! ```
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]

@@ -17,7 +17,7 @@
 //! let host = std::net::IpAddr::from([127, 0, 0, 1]);
 //! let server = P2pNetwork::start(&[1; 32], host, 0)?;
 //! let client = P2pNetwork::start(&[2; 32], host, 0)?;
-//! let mut incoming = server.accept("/double")?;
+//! let mut incoming = server.accept_protocol_streams("/double")?;
 //! let serve = async {
 //!     let (_peer_id, mut stream) = incoming.next().await.ok_or(P2pError::Stopped)?;
 //!     let number: u32 = stream.receive_request().await?;
@@ -25,7 +25,7 @@
 //!     Ok::<_, P2pError>(stream) // Keep the stream open until the response is read.
 //! };
 //!
-//! let (peer_id, addresses) = (server.peer_id(), server.addresses().await);
+//! let (peer_id, addresses) = (server.peer_id(), server.advertised_addresses().await);
 //! let request = client.request::<u32>(&peer_id, &addresses, "/double", &21);
 //! let (_stream, (response, _)) = tokio::try_join!(serve, request)?;
 //! assert_eq!(response, 42);

@@ -19,7 +19,8 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! use bizra_store::{AppendOutcome, Store};
-//! # let envelope = bizra_fixtures::seal(bizra_fixtures::envelope("hello".into()));
+//! # let draft = bizra_fixtures::sample_envelope_draft("hello".into());
+//! # let envelope = bizra_fixtures::seal_with_test_key(draft);
 //!
 //! let dir = tempfile::tempdir()?;
 //! let store = Store::open(dir.path(), 0)?;
