@@ -208,7 +208,7 @@ async fn measure(out: &mut impl Write, folder: &Path, size: usize, turns: usize)
     // Copy the same vectors and ids into the brute-force baseline.
     let mut plain = BruteForceIndex { ids: Vec::new(), numbers: Vec::new() };
     for lesson in &lessons {
-        let (id, _) = lesson.pattern_and_observation_ids(&embedder()).map_err(io::Error::other)?;
+        let (id, _) = lesson.pattern_and_submission_ids(&embedder()).map_err(io::Error::other)?;
         plain.ids.push(id);
         let position = lesson.embedding();
         plain.numbers.extend(position.iter().flat_map(|position| position.unit_vector().iter()));

@@ -42,8 +42,8 @@ pub type ActorError = Box<dyn Error + Send + Sync + 'static>;
 /// Sampling interval of the mailbox latency: at most one in this many messages carries a send timestamp.
 const TIMESTAMP_EVERY: u64 = 8;
 
-/// Handler time after which a busy actor yields its thread. Tokio's cooperative budget counts messages, and 128
-/// messages of 50 microseconds would delay other tasks too long.
+/// Time that an actor may spend handling messages before it yields to other Tokio tasks. Tokio itself forces a yield
+/// only every 128 messages, which can take several milliseconds.
 const YIELD_AFTER: Duration = Duration::from_micros(500);
 
 /// A supervised actor. The implementing type holds the dependencies needed to start an incarnation (one run of the actor,
@@ -122,7 +122,8 @@ pub trait ChildProcesses: Send + Sync {
     fn kill(&self, name: &str);
 }
 
-/// Per-message context of a handler: the deadline, the mailbox permit, and methods to spawn longer work.
+/// Context passed to an actor's message handler: the caller's deadline, the message's share of the mailbox capacity,
+/// and methods to spawn longer work.
 #[derive(Debug)]
 pub struct ActorMessageContext {
     actor: ActorName,
@@ -138,8 +139,8 @@ impl ActorMessageContext {
         self.deadline
     }
 
-    /// Returns per-call state that survives actor restarts, so that the next incarnation can resume an aborted call.
-    /// Starts as `T::default()`; every attempt of a call must use the same `T`.
+    /// Returns storage for the current request that survives a restart of the actor, so that the retried request can
+    /// resume where it stopped. Starts as `T::default()`; every attempt must use the same `T`.
     pub fn call_state_across_restarts<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.permit.call_state_across_restarts()
     }
@@ -335,8 +336,9 @@ impl ActorLiveness {
         self.beats.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns the heartbeat count, which identifies the running message handler call; `None` if no handler is running.
-    pub(crate) fn running_handler_seq(&self) -> Option<u64> {
+    /// Returns a number that identifies the message being handled, or `None` if the actor is idle. The watchdog
+    /// compares it over time to detect a stuck handler.
+    pub(crate) fn current_message_number(&self) -> Option<u64> {
         self.is_busy.load(Ordering::Acquire).then(|| self.heartbeat_count())
     }
 
@@ -355,7 +357,7 @@ impl ActorLiveness {
     pub(crate) fn message_stats(&self) -> (Option<&'static str>, Vec<HandledMessageTotals>) {
         let kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
         let present = self
-            .running_handler_seq()
+            .current_message_number()
             .and_then(|_| self.kind.load(Ordering::Relaxed).checked_sub(1));
         let present = present.and_then(|place| kinds.get(place)).map(|meter| meter.kind);
         (present, kinds.iter().map(|meter| meter.snapshot()).collect())
@@ -427,8 +429,8 @@ impl MessageKindCounters {
     }
 }
 
-/// Marks a handler as running until dropped. A guard is needed because spawned work keeps the heartbeat alive after the
-/// handler panics or is killed.
+/// Guard that marks the actor as busy with a message, and clears the mark on drop, even if the handler panics or is
+/// killed.
 #[derive(Debug)]
 struct HandlerRunningGuard<'p>(&'p ActorLiveness);
 
@@ -447,8 +449,8 @@ impl Drop for HandlerRunningGuard<'_> {
     }
 }
 
-/// Callback that registers a newly spawned actor's ractor cell with its supervisor, before it can raise a supervision
-/// event.
+/// Callback that hands a new actor's handle (ractor's `ActorCell`) to its supervisor, before the actor can report a
+/// start or failure.
 pub(crate) type RegisterActorCellFn = Box<dyn FnOnce(ActorCell) + Send>;
 
 /// Runs an [`Actor`] as a ractor actor.

@@ -23,12 +23,11 @@ use crate::actor::join_in_order;
 use crate::messages::gate_chain::BATCH_MAX;
 use crate::metrics::{GateMeter, Metrics};
 
-/// Maximum content bytes that the gates check on the calling task, without a blocking thread. This much takes a few
-/// hundred microseconds.
+/// Maximum size of a batch, in bytes, that the gates check directly on the async task instead of on a blocking thread.
+/// Checking this much takes a few hundred microseconds.
 const INLINE_BYTES_MAX: usize = 4 * 1024;
 
-/// Maximum number of inputs that the gates check on the calling task. An input with precomputed scores takes a fraction
-/// of a microsecond.
+/// Maximum number of inputs in a batch that the gates check directly on the async task instead of on a blocking thread.
 const INLINE_INPUTS_MAX: usize = 64;
 
 /// Content bytes per chunk when a batch of gate inputs is split for parallel evaluation.
@@ -116,7 +115,7 @@ fn worker_semaphore() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(*CORES))
 }
 
-/// Whether evaluating `inputs` takes less than half a millisecond, so that a handler may do it inline.
+/// Returns true if `inputs` is small enough (under 0.5 ms of gate checks) to be checked directly on the async task.
 pub fn is_small_batch(inputs: &[GateInput]) -> bool {
     let bytes: usize = inputs.iter().map(|input| input.content.len()).sum();
     inputs.len() > BATCH_MAX || (inputs.len() <= INLINE_INPUTS_MAX && bytes <= INLINE_BYTES_MAX)
@@ -241,7 +240,8 @@ impl GateEvaluator {
     }
 }
 
-/// Adds the last gate verdict of `receipt` to the metrics, for a verdict that was appended after the other gates ran.
+/// Counts only the last gate verdict of `receipt` in the metrics. Call this after appending a verdict to a receipt
+/// whose earlier verdicts are already counted.
 pub fn record_last_verdict_metric(meter: &GateMeter, receipt: &GateCheckReceipt) {
     let mut passed = [0; Gate::ALL.len()];
     count_verdicts(meter, receipt.verdicts().last(), &mut passed);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bizra_config::{Config, ConfigValueSources};
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::threads;
-use bizra_omega::http::question::print_candidate_questions;
+use bizra_omega::http::question::print_reconstructed_model_inputs;
 use bizra_omega::logging;
 use bizra_omega::node::{self, StartError};
 use bizra_os::open_files;
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
         return ExitCode::from(code);
     }
     if std::env::args_os().nth(1).is_some_and(|it| it == PARSE_REQUEST_ARGUMENT) {
-        return print_candidate_questions()
+        return print_reconstructed_model_inputs()
             .map_or_else(|error| report_usage_error(&error.to_string()), |()| ExitCode::SUCCESS);
     }
     let code = run_node_from_args();

@@ -79,7 +79,7 @@ impl Metrics {
     /// Creates an independent registry with all metrics at zero.
     pub fn new() -> Self {
         let mut every = Registry::default();
-        let sources = process::register_process(&mut every);
+        let sources = process::register_process_metrics(&mut every);
         // The prefix avoids clashes with other services that export names such as `http_requests`.
         let registry = every.sub_registry_with_prefix("bizra");
         let actors = actors::ActorMetrics::register(registry.sub_registry_with_prefix("actor"));

@@ -92,8 +92,8 @@ pub struct InProcessNode {
     _lock: DirLock,
 }
 
-/// Guard that closes the store (the node's database) when dropped. Without the store's actor, pending writes would wait
-/// for ever and keep it open.
+/// Guard that closes the node's database when dropped. Otherwise, writes still pending after the database actor has
+/// stopped would keep it open forever.
 #[derive(Debug)]
 struct StoreCloseGuard(Arc<Store>);
 
@@ -171,7 +171,7 @@ struct NodeStartupResources {
 
 impl NodeStartupResources {
     async fn acquire(config: &Config, passphrase: Option<Passphrase>) -> Result<Self, StartError> {
-        let servers = RemoteBackend::all_from_config(&without_own_ollama_url(config))?;
+        let servers = RemoteBackend::all_from_config(&inference_config_without_self_urls(config))?;
         let known = plan::actor_names(&servers);
         if let Some(name) = config.supervisor.find_unknown_actor(&known) {
             return Err(StartError::UnknownActor { name: name.to_owned(), known });
@@ -197,8 +197,8 @@ impl NodeStartupResources {
 
 /// Creates and starts the node's actors.
 ///
-/// The callback `build_http_actor` receives the embedding model's id. It returns the HTTP actor, if any, which starts last, and a
-/// value that is passed on to the caller.
+/// `build_http_actor` returns the child spec of the HTTP actor (`None` for a node without a listener), and a value that
+/// this function returns together with the node. The HTTP actor starts last.
 async fn start_actors<T>(
     config: &Config,
     resources: NodeStartupResources,
@@ -216,13 +216,13 @@ async fn start_actors<T>(
 
     let metrics = build_metrics(config, &store);
     let events = EventBus::new(metrics.dropped_events_counter());
-    events.mark_topics_as_having_publisher([
+    events.register_published_topics([
         Topic::Actors,
         Topic::Inference,
         Topic::Envelopes,
         Topic::Findings,
     ]);
-    events.mark_topics_as_having_publisher([
+    events.register_published_topics([
         Topic::Federation,
         Topic::Consensus,
         Topic::Models,
@@ -263,14 +263,14 @@ async fn start_actors<T>(
     let (membership, books) = (MembershipWatchSender::default(), Arc::downgrade(&store));
     let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
     let budgets = store
-        .load_api_key_budgets(clock::now_ms())?
-        .with_member_limits(config.gossip.default_member_limits());
-    let accounts = ClientAccounts::new(budgets, metrics.ledger_meter(), charge);
+        .load_api_key_registry(clock::now_ms())?
+        .with_default_peer_limits(config.gossip.default_member_limits());
+    let accounts = ClientAccounts::new(budgets, metrics.usage_ledger_meter(), charge);
     let ledger_actor = ledger::LedgerActor {
         accounts: accounts.clone(),
         store: Arc::clone(&store),
         membership: membership.clone(),
-        meter: metrics.ledger_meter(),
+        meter: metrics.usage_ledger_meter(),
         write_lock: Arc::default(),
     };
     let (ledger_child, ledger) = plan.actor_spec(ledger::NAME, move || ledger_actor.clone());
@@ -310,7 +310,7 @@ async fn start_actors<T>(
         inference_children.push(child);
     }
 
-    let places = PeerRoutingEntry::create_empty_slots();
+    let places = PeerRoutingEntry::empty_routing_table();
     for place in places.clone() {
         let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(place));
         backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, is_shared: false, addr });
@@ -374,8 +374,12 @@ async fn start_actors<T>(
     };
     let (memory_child, pattern_memory) =
         plan.actor_spec(pattern_memory::NAME, move || memory.clone());
-    let models_actor =
-        models::ModelsActor::from_config(config, places, events.clone(), metrics.pull_meter())?;
+    let models_actor = models::ModelsActor::from_config(
+        config,
+        places,
+        events.clone(),
+        metrics.model_pull_meter(),
+    )?;
     let (models_child, models) = plan.actor_spec(models::NAME, move || models_actor.clone());
     let preferences_actor =
         preferences::PreferencesActor::from_config(&config.preferences, &store, &metrics);
@@ -543,7 +547,7 @@ impl InProcessNode {
 
 /// Returns the inference configuration without Ollama URLs that point at this node. Users may set `OLLAMA_HOST` to
 /// direct clients to the node, which would then call itself.
-fn without_own_ollama_url(config: &Config) -> InferenceConfig {
+fn inference_config_without_self_urls(config: &Config) -> InferenceConfig {
     let mut inference = config.inference.clone();
     let own = ["localhost", "127.0.0.1", "0.0.0.0", "[::1]"];
     let is_own = |url: &str, port: u16| {

@@ -41,13 +41,14 @@ mod watchdog;
 /// Time to wait for a killed actor to exit before abandoning it: a CPU-bound handler cannot be interrupted.
 const KILL_GRACE: Duration = Duration::from_secs(1);
 
-/// Length of the heartbeat timeout, in `PeriodicTickCounter` ticks.
+/// Number of clock ticks into which the heartbeat timeout is divided. A child actor that does not answer a liveness
+/// probe within that timeout counts as frozen.
 ///
-/// A child actor counts as frozen one tick earlier, since the first tick is already under way when the probe is sent.
+/// The check allows one tick less, because the probe is sent partway through a tick.
 const FROZEN_TICKS: u32 = 10;
 
-/// Number of `PeriodicTickCounter` ticks for which an actor's spawned task may be past its deadline before the actor counts as
-/// frozen. Twice the heartbeat timeout, because callers can set arbitrarily short deadlines.
+/// Number of clock ticks that an actor's background task may run past its deadline before the actor is restarted.
+/// Generous (twice the heartbeat timeout), because callers can set arbitrarily short deadlines.
 const OVERDUE_TICKS: u64 = 2 * FROZEN_TICKS as u64;
 
 /// Heartbeat interval and timeouts with which a supervisor monitors its children.
@@ -105,7 +106,7 @@ struct RunningChild {
     overdue: Option<ActorTaskPastDeadline>,
 }
 
-/// Task spawned by a child actor that a heartbeat check found past its deadline.
+/// Record of a child actor's background task that is still running after its deadline.
 #[derive(Clone, Copy, Debug)]
 struct ActorTaskPastDeadline {
     number: u64,
@@ -228,7 +229,7 @@ impl Supervisor {
         });
     }
 
-    fn on_launched(
+    fn on_child_launch_result(
         &self,
         child: usize,
         generation: u64,
@@ -556,7 +557,7 @@ impl ractor::Actor for Supervisor {
         let Ok(note) = note else { return Ok(()) };
         match *note {
             SupervisorInternalEvent::Launched { child, generation, live } => {
-                self.on_launched(child, generation, live, &myself, state)
+                self.on_child_launch_result(child, generation, live, &myself, state)
             }
             SupervisorInternalEvent::Elapsed { child, generation } => self.apply_child_event(
                 restart::SupervisionGroupEvent::Elapsed { child, generation },

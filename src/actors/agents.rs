@@ -11,7 +11,7 @@ use std::time::Duration;
 use bizra_agents::agent::{Agent, AgentError, AgentEvent, AgentExitResult, InboxMessage};
 use bizra_agents::permit::AgentPermit;
 use bizra_agents::place::{
-    AgentRecord, AgentRegistry, AgentReply, AgentWritesAndReplies, NextAgentStep,
+    AgentRecord, AgentRegistry, AgentRegistryChanges, AgentReply, NextAgentStep,
 };
 use bizra_agents::turn::{
     AgentInvocationEffects, AgentInvocationError, AgentInvocationInput, AgentInvocationOutcome,
@@ -61,7 +61,8 @@ mod trip;
 /// Actor name in the supervision tree.
 pub const NAME: &str = "agents";
 
-/// Interval between checks of the agents' timers and permit expiry; also the delay before failed work is retried.
+/// Interval between checks for WebAssembly agents whose timer is due or whose permission to run has expired. Also the
+/// delay before failed work is retried.
 const TICK: Duration = Duration::from_secs(1);
 
 /// Timeout for calls to another actor or node that normally take milliseconds.
@@ -73,7 +74,8 @@ const CRASHES_MAX: usize = 3;
 /// Actors and node state that agents depend on.
 #[derive(Clone, Debug)]
 pub struct AgentDependencies {
-    /// Identity actor, which signs agent permits and migration acknowledgements.
+    /// Actor that holds the node's key. Signs each agent's permission to run, and confirmations that a migrating agent
+    /// has arrived.
     pub identity: Addr<IdentityMsg>,
     /// Gate chain actor, which provides the constitution (gate policy).
     pub gate_chain: Addr<GateChainMsg>,
@@ -98,7 +100,7 @@ pub struct AgentsActor {
     journal: Arc<AgentJournal>,
 }
 
-/// Per-incarnation state of the agents actor.
+/// State of the actor that runs WebAssembly agents, rebuilt on restart.
 #[derive(Debug)]
 pub struct AgentsActorState {
     place: Arc<AgentRuntime>,
@@ -191,14 +193,17 @@ impl Actor for AgentsActor {
         let work = async move {
             match message {
                 AgentsMsg::Launch { new, reply } => {
-                    reply_unless_abandoned(reply, place.launch(*new)).await
+                    run_and_reply_unless_cancelled(reply, place.launch(*new)).await
                 }
                 AgentsMsg::List { reply } => reply.send(place.list_agent_records().await),
                 AgentsMsg::Find { agent, reply } => reply.send(place.find_agent(&agent).await),
                 AgentsMsg::Message { agent, text, reply } => {
                     let event = AgentEvent::Message(InboxMessage { sender: String::new(), text });
-                    reply_unless_abandoned(reply, place.post_event_and_await_reply(&agent, event))
-                        .await;
+                    run_and_reply_unless_cancelled(
+                        reply,
+                        place.post_event_and_await_reply(&agent, event),
+                    )
+                    .await;
                 }
                 AgentsMsg::Kill { agent, reply } => {
                     let killed =
@@ -214,7 +219,7 @@ impl Actor for AgentsActor {
                     reply.send(killed);
                 }
                 AgentsMsg::Tools { owners, reply } => {
-                    reply_unless_abandoned(reply, place.tools(owners.as_deref())).await
+                    run_and_reply_unless_cancelled(reply, place.tools(owners.as_deref())).await
                 }
                 AgentsMsg::CallTool { name, arguments, cause, reply } => {
                     // Runs to completion even if the caller disconnects: a tool call that was executed must be sealed.
@@ -265,7 +270,7 @@ impl ChildProcesses for AgentRuntime {
     }
 }
 
-async fn reply_unless_abandoned<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
+async fn run_and_reply_unless_cancelled<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     if let Some(answer) = run_unless_cancelled(&mut reply, Box::pin(work)).await {
         reply.send(answer);
     }
@@ -378,7 +383,7 @@ impl AgentRuntime {
                 // A failed sweep is retried at the next tick.
                 _ = ticks.tick() => {
                     let _ = self.journal.apply_and_persist(None, |place| Ok(place.sweep_expired(now_ms()))).await;
-                    self.journal.with_registry(|place| self.sandboxes.evict_idle_except(&place.wasm_digests_in_use(&AgentWritesAndReplies::default()))).await;
+                    self.journal.with_registry(|place| self.sandboxes.evict_idle_except(&place.wasm_digests_in_use(&AgentRegistryChanges::default()))).await;
                 }
                 Some(ended) = tasks.join_next() => {
                     if ended.as_ref().is_err_and(|error| error.is_panic()) {
@@ -398,7 +403,7 @@ impl AgentRuntime {
                 });
                 let now_ms = now_ms();
                 for record in
-                    place.records().filter(|it| AgentRegistry::due_action(it, now_ms).is_some())
+                    place.records().filter(|it| AgentRegistry::next_due_step(it, now_ms).is_some())
                 {
                     running.entry(record.id().to_owned()).or_insert_with(|| {
                         let work =
@@ -412,9 +417,11 @@ impl AgentRuntime {
     }
 
     async fn run_due_agent_action(self: Arc<Self>, record: Arc<AgentRecord>) {
-        let done = match AgentRegistry::due_action(&record, now_ms()) {
+        let done = match AgentRegistry::next_due_step(&record, now_ms()) {
             Some(NextAgentStep::Turn(event)) => self.run_turn(&record, event).await,
-            Some(NextAgentStep::Seal(ending)) => self.seal_final_outcome(&record, ending).await,
+            Some(NextAgentStep::Seal(ending)) => {
+                self.sign_and_store_exit_result(&record, ending).await
+            }
             Some(NextAgentStep::Offer(ticket)) => self.migrate(&record, ticket).await,
             Some(NextAgentStep::QueryDecision(peer)) => {
                 self.resolve_in_doubt_migration(&record, peer).await
@@ -506,7 +513,7 @@ impl AgentRuntime {
         }
     }
 
-    async fn seal_final_outcome(
+    async fn sign_and_store_exit_result(
         &self,
         record: &AgentRecord,
         exit_result: &AgentExitResult,
@@ -516,7 +523,7 @@ impl AgentRuntime {
         info!(actor = NAME, agent = record.id(), is_done = exit_result.is_done, envelope = %envelope.head.id, "agent ended");
         self.journal
             .apply_and_persist_with_retry(|place| {
-                place.record_outcome_envelope(record, envelope.to_value(), now_ms())
+                place.store_signed_agent_result(record, envelope.to_value(), now_ms())
             })
             .await;
         Ok(())

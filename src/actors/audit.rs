@@ -17,8 +17,8 @@ pub const NAME: &str = "audit";
 /// Actor that durably records privileged calls in the audit log.
 #[derive(Clone, Debug)]
 pub struct AuditActor {
-    /// Audit log, shared across actor restarts. A hung actor instance is abandoned rather than dropped, so a second
-    /// writer would break the hash chain.
+    /// Audit log, shared across actor restarts so that it has only one writer. A hung actor may still be writing, and
+    /// two writers would break the log's hash chain.
     pub log: Arc<AuditLog>,
     /// Counts successful and failed appends.
     pub meter: AuditMeter,

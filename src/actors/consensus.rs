@@ -57,8 +57,8 @@ pub const NAME: &str = "consensus";
 /// Time reserved before the deadline to tell the caller why no decision was reached.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 
-/// Consensus state that survives actor restarts: the command channel to the current driver task, and a lock that lets
-/// only one driver sign at a time.
+/// Consensus state that survives actor restarts: the channel to the task that runs the BFT protocol, and a lock that
+/// keeps an old and a new task from both signing votes.
 #[derive(Clone, Debug)]
 pub struct ConsensusStateAcrossRestarts {
     membership: MembershipWatchSender,
@@ -99,11 +99,11 @@ struct ProposalObjection {
     reason: String,
 }
 
-/// Per-incarnation state of the consensus actor.
+/// State of the consensus actor, rebuilt on restart.
 #[derive(Debug)]
 pub struct ConsensusActorState {
-    /// Height (number) of the last proposal decision that this node made alone, locked while the next is made. The store
-    /// accepts only consecutive heights, which also guards against writes begun before an actor restart.
+    /// Sequence number of the last decision on a proposal that this node made without a federation. Locked while the
+    /// next decision is made, since the store accepts only consecutive numbers.
     last_height: Arc<Mutex<u64>>,
     driver: AbortOnDropHandle<Result<(), ActorError>>,
 }
@@ -134,7 +134,7 @@ impl Actor for ConsensusActor {
     type State = ConsensusActorState;
 
     async fn start(&self) -> Result<Self::State, ActorError> {
-        let height = self.store.run_blocking(Store::decision_counts).await?.height;
+        let height = self.store.run_blocking(Store::consensus_decision_counts).await?.height;
         self.meter.record_block_height(height);
         let (orders, receiver) = mpsc::channel(Self::MAILBOX_CAPACITY);
         self.chain.commands.send_replace(orders);
@@ -219,7 +219,7 @@ impl Actor for ConsensusActor {
                 reply.send(
                     consensus
                         .store
-                        .run_blocking(Store::decision_counts)
+                        .run_blocking(Store::consensus_decision_counts)
                         .await
                         .map_err(map_store_error),
                 );
@@ -323,7 +323,7 @@ impl ConsensusActor {
             return Err(ConsensusError::Conflict(status.summary));
         }
         let (votes, count) = (status.quorum, status.validators.len());
-        if let Some(rule) = self.gates.constitution().violated_quorum_rule(votes, count) {
+        if let Some(rule) = self.gates.constitution().first_violated_quorum_rule(votes, count) {
             return Err(ConsensusError::Conflict(format!(
                 "the quorum is {votes} votes of {count}, but rule {} of the constitution requires more",
                 rule.id
@@ -434,7 +434,9 @@ impl ConsensusActor {
         let input = GateInput {
             content_type: ContentType::Json,
             facts: Some(Box::new(facts)),
-            ..GateInput::from_plain_text(proposal.gate_input().map_err(unavailable_error)?)
+            ..GateInput::from_plain_text(
+                proposal.json_for_content_checks().map_err(unavailable_error)?,
+            )
         };
         let around = GateContext { now_ms, reputation: Reputation::FULL };
         let judge = self.gates.evaluator(GateProfile::Proposal, around);
@@ -509,15 +511,15 @@ impl ConsensusActor {
     }
 }
 
-/// Returns a proposal's rejection according to the gates' verdicts and the constitution's voting rules, or `None` if it
-/// passes. Transient verdicts are returned as errors, so that they are not stored.
+/// Returns the rejection of a proposal if the gate verdicts in `receipt` fail the constitution's voting rules, or
+/// `None` if it passes. A temporary failure is returned as an error, so that it is not stored as a rejection.
 fn rejection_outcome(
     receipt: &GateCheckReceipt,
     constitution: &Constitution,
 ) -> Result<Option<ProposalOutcome>, ConsensusError> {
     let reason = receipt.rejection_reason().unwrap_or_default();
     match receipt.rejection_code() {
-        None if receipt.passed() => Ok(constitution.violated_quorum_rule(1, 1).map(|rule| {
+        None if receipt.passed() => Ok(constitution.first_violated_quorum_rule(1, 1).map(|rule| {
             let reason = format!("{}: cannot be satisfied by a single validator", rule.name);
             ProposalOutcome::Rejected { code: rule.id.clone(), reason }
         })),

@@ -51,7 +51,8 @@ const LARGE_BYTES: usize = 16 << 10;
 /// Maximum attempts to sign an envelope. Signing is retried if a user changes the active key in the meantime.
 const SIGN_ATTEMPTS_MAX: usize = 3;
 
-/// Number of a conversation's latest turns that are searched for an envelope's id, so that a retry keeps its turn number.
+/// Number of recent conversation turns searched to detect that an envelope is a retry of a stored one, which must get
+/// the same turn number.
 const RETRIED_TURNS_MAX: usize = 64;
 
 /// Timeout for fetching the active key from the identity actor at startup. On timeout, the first envelope fetches it.
@@ -86,8 +87,8 @@ pub struct EnvelopeService {
     events: EventBus,
     meter: EnvelopeMeter,
     window: Mutex<ReplayWindow>,
-    /// Public key that signed the latest envelope. Only a hint for the next one: the returned signature is
-    /// authoritative.
+    /// Cached public key of the node, used to build the next envelope without asking the identity actor. May be stale;
+    /// the key returned with the signature takes precedence.
     key: ArcSwapOption<PublicKey>,
 }
 
@@ -345,8 +346,8 @@ impl EnvelopeService {
         (self.check_provenance(report, verified).await, Some(id))
     }
 
-    /// Runs the gates on the payload as a message from its signer, and returns any warnings. A withheld payload is
-    /// checked as `null`, so its sender still needs a sufficient reputation.
+    /// Runs the gates (content and sender checks) on an incoming envelope, and returns any warnings. An envelope
+    /// without its payload is checked as `null`, so that its signer's reputation is still checked.
     async fn run_gates(
         &self,
         verified: &VerifiedEnvelope,
@@ -411,7 +412,7 @@ impl EnvelopeService {
                 };
                 (code, error.to_string())
             })?;
-            window.nonces_evicted_until_ms()
+            window.nonce_eviction_cutoff_ms()
         };
         let content = *verified.content_hash.as_bytes();
         match self.store.record_nonce(nonce, content, expires_ms, closed_until_ms).await {
@@ -460,7 +461,7 @@ impl EnvelopeService {
             Ok((
                 store.find_envelope_summary(id)?,
                 store.find_envelope(id)?,
-                store.envelope_owner(id)?,
+                store.account_allowed_to_read_envelope(id)?,
                 store.envelope_salt(id)?,
             ))
         };

@@ -47,13 +47,14 @@ pub struct GossipActor {
     pub inference: Addr<InferenceMsg>,
     /// Limits on inference requests from other members.
     pub limits: RequestLimits,
-    /// Provides the constitution's reputation rules, which apply to bad answers.
+    /// Gate runner, used to read the rules for lowering the reputation of a member that returns invalid answers.
     pub gates: GateRunner,
     /// Persists the roster (list of federation members).
     pub store: Arc<Store>,
     /// Publishes the network handle and the roster to other actors.
     pub membership: MembershipWatchSender,
-    /// Placeholder backends of the inference router, each of which can be assigned one member that serves models.
+    /// Slots in the inference router's backend list. Each federation member that serves models is assigned to one, so
+    /// that requests can be routed to it.
     pub peer_slots: Vec<PeerRoutingEntry>,
     /// Backend for the node's own models, which spot-check the answers of other members.
     pub edge: Addr<BackendMsg>,
@@ -65,7 +66,7 @@ pub struct GossipActor {
     pub meter: FederationMeter,
 }
 
-/// Per-incarnation state of the gossip actor.
+/// State of the actor that manages federation membership, rebuilt on restart.
 #[derive(Debug)]
 pub struct GossipActorState {
     federation: Arc<GossipService>,

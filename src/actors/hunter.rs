@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::adapters::webhook::Webhook;
-use crate::messages::event::{Event, FindingEvent, Topic};
+use crate::messages::event::{AnomalyAlertEvent, Event, Topic};
 use crate::messages::hunter::{FindingList, HunterMsg};
 
 mod collector;
@@ -27,7 +27,7 @@ mod scrape;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "hunter";
-/// Event topics that the anomaly detector subscribes to. None of them is published per inference request.
+/// Event topics that the anomaly detector subscribes to. All are low-volume: none has an event per inference request.
 pub const TOPICS: [Topic; 3] = [Topic::Actors, Topic::Consensus, Topic::Patterns];
 
 const ROW: &str = "findings";
@@ -171,7 +171,7 @@ impl HunterActor {
             warn!(actor = NAME, id, summary, "anomaly detected; see: bizra findings");
         }
         let what = if is_closed { "resolved" } else { "found" };
-        self.sources.events.publish(Event::Finding(FindingEvent {
+        self.sources.events.publish(Event::Finding(AnomalyAlertEvent {
             what,
             id,
             group,

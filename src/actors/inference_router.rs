@@ -29,7 +29,7 @@ use bizra_domain::inference::{
     breaker, estimate, retry, route,
 };
 use bizra_domain::ledger::{
-    LOCAL, OWNER, UsageCounters, UsageUpperBound, client_data_owner_id, member_account_name,
+    LOCAL, OWNER, UsageCounters, UsageUpperBound, client_storage_id, member_account_name,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
@@ -45,7 +45,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tracing::warn;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
-use crate::actors::inference_router::attempt::{AttemptLog, FailoverRunner};
+use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
 use crate::actors::inference_router::events::GenerationEndEventGuard;
 use crate::actors::inference_router::listing::BackendModelListCache;
 use crate::actors::inference_router::output::AnswerForOutputGates;
@@ -67,8 +67,8 @@ use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 /// Actor name in the supervision tree.
 pub const NAME: &str = "inference-router";
 
-/// Timeout for running the gates or signing an answer. These take milliseconds, so a hang must not be awaited for as
-/// long as a model.
+/// Timeout for running the gates or signing an answer. Both normally take milliseconds, so this is much shorter than
+/// the timeout for generation.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time reserved before the deadline to check, seal and deliver the answer. The reserve is a tenth of the
@@ -95,7 +95,8 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Returns an empty answer segment, attributed to this backend and to the model and engine that `producer` names.
+    /// Starts the record of the part of an answer that this backend generates, with the model and engine `producer`. An
+    /// answer has several such parts after a mid-stream failover.
     fn new_answer_segment(&self, producer: ModelAndEngineId) -> AnswerSegment {
         let node_id = match &self.addr {
             BackendAddr::Peer(place) => {
@@ -152,7 +153,7 @@ impl BackendAddr {
     }
 
     /// Returns the name under which the usage ledger records the machine behind this backend.
-    fn ledger_machine_name(&self) -> String {
+    fn machine_name_for_usage_records(&self) -> String {
         let Self::Peer(place) = self else { return LOCAL.to_owned() };
         let key = place.current_peer().and_then(|link| public_key_from_peer_id(&link.peer_id));
         key.map_or_else(|| place.name().to_owned(), |key| member_account_name(key.node_id()))
@@ -324,7 +325,7 @@ struct GenerationJob {
     events: GenerationEndEventGuard,
     hold: Option<Arc<TokenBudgetHold>>,
     planned: Option<PlannedRequest>,
-    log: AttemptLog,
+    log: BackendAttemptHistory,
     generated: Option<(Tier, GenerationResult)>,
     bill: Option<Box<PendingUsageCharge>>,
     judged: Option<GateApprovedAnswer>,
@@ -342,8 +343,8 @@ struct PlannedRequest {
     until: Deadline,
 }
 
-/// Answer that passed the output gates, with its unsigned envelope. Signing that envelope twice stores and charges it
-/// only once.
+/// Answer that passed the output gates, with its envelope ready to be signed. Kept so that signing can be retried
+/// without storing or billing the answer twice.
 #[derive(Debug)]
 struct GateApprovedAnswer {
     output: Vec<(&'static str, GateCheckReceipt)>,
@@ -460,7 +461,7 @@ impl Actor for InferenceRouterActor {
                         envelope_id,
                         hold: None,
                         planned: None,
-                        log: AttemptLog::default(),
+                        log: BackendAttemptHistory::default(),
                         generated: None,
                         bill: None,
                         judged: None,
@@ -605,7 +606,7 @@ impl RouterService {
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
         let is_owner = self.accounts.budgets().may_read_envelope(hold.client, Some(OWNER));
-        let owner = client_data_owner_id(hold.client, &hold.reservation.account);
+        let owner = client_storage_id(hold.client, &hold.reservation.account);
         // Hashed, because it is sent to model servers.
         request.cache_salt =
             (!is_owner).then(|| domain_separated_digest(owner.as_bytes()).to_hex());
@@ -756,7 +757,7 @@ impl RouterService {
                     );
                 }
                 let bill = hold.create_usage_charge(&log.machine, &generated.model, usage);
-                none.insert(Box::new(bill.with_salt_and_conversation(request)))
+                none.insert(Box::new(bill.with_prompt_salt_and_conversation_id(request)))
             }
         };
         bill.clone().charge_on_drop();
@@ -911,9 +912,8 @@ impl RouterService {
         }
     }
 
-    /// Runs the gates of `profile` on the named `contents`. Returns their verdicts by name, and whether model-based
-    /// moderation (the meaning gate) is configured. On refusal, the error names the refused content and says what to
-    /// do, starting with `advice`.
+    /// Runs the gates of `profile` on each named text in `contents`. Returns the verdicts by name, and whether a
+    /// moderation model is configured. If a gate refuses, the error names the text and includes `advice`.
     async fn run_gates(
         &self,
         profile: GateProfile,
@@ -965,8 +965,8 @@ const REFUSAL_ADVICE: &str =
 /// Additional advice for a refused answer whose text was already streamed.
 const DISCARD_ADVICE: &str = " Discard the text streamed so far: it is not signed.";
 
-/// Removes the node's addresses and paths from errors for API key holders and members, and logs the full error for the
-/// owner.
+/// Removes internal addresses and file paths from an error unless the client is the node's owner. The full error is
+/// logged.
 fn hide_error_details_from_non_owner(
     error: InferenceError,
     request_id: &str,

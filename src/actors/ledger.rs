@@ -35,7 +35,7 @@ pub struct LedgerActor {
     pub accounts: ClientAccounts,
     /// Database that holds the API keys and the token usage records.
     pub store: Arc<Store>,
-    /// Provides the names of federation members.
+    /// Current federation membership, used to look up the names and public keys of peer nodes.
     pub membership: MembershipWatchSender,
     /// Usage metrics per API key or member.
     pub meter: UsageLedgerMeter,
@@ -45,13 +45,14 @@ pub struct LedgerActor {
 
 impl Actor for LedgerActor {
     type Msg = LedgerMsg;
-    /// No actor state: the API keys are in [`ClientAccounts`] and are reloaded from the store at each start.
+    /// Empty, because the API keys live in the shared [`ClientAccounts`], which is reloaded from the database each time
+    /// the actor starts.
     type State = ();
 
     async fn start(&self) -> Result<(), ActorError> {
         let _changing = self.write_lock.lock().await;
         let stored =
-            self.store.run_blocking(|store| store.load_api_key_budgets(clock::now_ms())).await?;
+            self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
         self.accounts.budgets().replace_keys(stored);
         Ok(())
     }
@@ -94,7 +95,7 @@ impl Actor for LedgerActor {
                 ledger.usage(days).map_err(ledger_unavailable_error)
             }),
             LedgerMsg::Balances { reply } => context.spawn_blocking(reply, move || {
-                ledger.member_token_balances().map_err(ledger_unavailable_error)
+                ledger.token_usage_exchanged_with_peers().map_err(ledger_unavailable_error)
             }),
         }
         Ok(())
@@ -185,7 +186,7 @@ impl LedgerActor {
         })
     }
 
-    fn member_token_balances(&self) -> Result<Vec<MemberBalance>, StoreError> {
+    fn token_usage_exchanged_with_peers(&self) -> Result<Vec<MemberBalance>, StoreError> {
         let Some(own) = self.membership.borrow().as_ref().map(|view| *view.key.public_key()) else {
             return Ok(Vec::new());
         };
@@ -202,7 +203,7 @@ impl LedgerActor {
                 took: tokens(&took),
                 unsigned: self
                     .store
-                    .usage_exchanged_with(key)?
+                    .usage_provided_and_consumed(key)?
                     .0
                     .total_tokens()
                     .saturating_sub(tokens(&took)),

@@ -65,7 +65,7 @@ type SourcePeerByPullId = BTreeMap<String, String>;
 /// Running model downloads, which are aborted when the actor restarts.
 #[derive(Debug)]
 struct PullTasks {
-    /// Progress of all downloads. Survives actor restarts, like `sources`: clients poll a pull by its id for hours.
+    /// Progress of all model downloads. Kept across actor restarts, because clients may poll a download for hours.
     pulls: Arc<Mutex<PullTracker>>,
     sources: Arc<Mutex<SourcePeerByPullId>>,
     tasks: Mutex<BTreeMap<String, AbortHandle>>,
@@ -92,7 +92,8 @@ impl ModelsActor {
         }
     }
 
-    /// Creates the actor from the configuration. Files are requested from `members` before the hub.
+    /// Creates the actor from the configuration. Model files are downloaded from the federation peers in `members` if
+    /// possible, otherwise from Hugging Face.
     ///
     /// # Errors
     /// If the catalogue cannot be read.
@@ -125,7 +126,7 @@ impl ModelsActor {
             }
             None => None,
         };
-        let plan = plan.transpose().map_err(to_models_error)?;
+        let plan = plan.transpose().map_err(to_model_operation_error)?;
         let total = plan
             .as_ref()
             .map(PullPlan::total_bytes)
@@ -173,7 +174,7 @@ impl ModelsActor {
 
     fn list(&self) -> Result<ModelStoreListing, ModelStoreOperationError> {
         Ok(ModelStoreListing {
-            models: self.store.list(&self.catalogue).map_err(to_models_error)?,
+            models: self.store.list(&self.catalogue).map_err(to_model_operation_error)?,
             free_bytes: self.store.free_bytes(),
             pulls: self.work.pulls().all(),
         })
@@ -184,7 +185,7 @@ impl ModelsActor {
         name: Option<&ModelName>,
         stop: &StopFlag,
     ) -> Result<Vec<ModelIntegrityReport>, ModelStoreOperationError> {
-        let verified = self.store.verify(name, stop, &|_| {}).map_err(to_models_error)?;
+        let verified = self.store.verify(name, stop, &|_| {}).map_err(to_model_operation_error)?;
         for found in &verified {
             self.work.events.publish(Event::Model(ModelEvent::Verified(found.clone())));
         }
@@ -196,8 +197,10 @@ impl ModelsActor {
         name: &ModelName,
         is_forced: bool,
     ) -> Result<RemovedModel, ModelStoreOperationError> {
-        let removed =
-            self.store.remove(name, &self.catalogue, is_forced).map_err(to_models_error)?;
+        let removed = self
+            .store
+            .remove(name, &self.catalogue, is_forced)
+            .map_err(to_model_operation_error)?;
         info!(model = %name, bytes_freed = removed.bytes_freed, "model removed");
         self.work.events.publish(Event::Model(ModelEvent::Removed { name: name.clone() }));
         Ok(removed)
@@ -311,7 +314,7 @@ impl Drop for FailPullOnDrop {
 }
 
 /// Maps a model store error to the error that callers see.
-fn to_models_error(error: ModelStoreError) -> ModelStoreOperationError {
+fn to_model_operation_error(error: ModelStoreError) -> ModelStoreOperationError {
     let text = error.to_string();
     match error {
         ModelStoreError::NotFound { .. } | ModelStoreError::Peer(_) => {

@@ -32,14 +32,14 @@ use crate::messages::addr::{Addr, Deadline, Reply};
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::identity::IdentityMsg;
 use crate::messages::pattern_memory::{
-    PatternChangeResult, PatternElevationOutcome, PatternMemoryError, PatternMemoryMsg,
+    PatternChangeResult, PatternEndorsementOutcome, PatternMemoryError, PatternMemoryMsg,
 };
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "pattern-memory";
 
-/// Interval of background maintenance: persisting the patterns' search hit counts and polling pending proposals. A killed
-/// process loses at most one interval's hits.
+/// Interval at which the patterns' search hit counts are saved and pending consensus proposals are polled. A crash
+/// loses at most the hits of one interval.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Timeout for looking up a proposal's outcome in the consensus actor.
@@ -64,8 +64,7 @@ pub struct PatternMemoryActor {
 
 impl Actor for PatternMemoryActor {
     type Msg = PatternMemoryMsg;
-    /// Mailbox capacity in messages: about 50 ms of batched commits, and enough for one search (up to 3 ms each) from
-    /// every concurrent HTTP request.
+    /// Maximum number of queued messages. Large enough for every concurrent HTTP request to queue one search.
     const MAILBOX_CAPACITY: usize = 256;
     /// Background maintenance task, aborted when the actor stops or restarts.
     type State = AbortOnDropHandle<()>;
@@ -88,7 +87,7 @@ impl Actor for PatternMemoryActor {
                 reply.send(Err(unavailable_error(error)));
             }
             PatternMemoryMsg::Learn { lessons, reply } => context.spawn_uncancellable(async move {
-                match service.embed_drafts(lessons).await {
+                match service.compute_missing_embeddings(lessons).await {
                     Ok(lessons) => service.submit(PatternWriteJob::Learn { lessons, reply }).await,
                     Err(error) => reply.send(Err(error)),
                 }
@@ -141,7 +140,7 @@ impl Actor for PatternMemoryActor {
     }
 
     async fn stop(&self, _: &mut Self::State, _: bool) {
-        self.service.flush_use_counts().await;
+        self.service.flush_search_hit_counts().await;
     }
 }
 
@@ -161,19 +160,19 @@ impl PatternMemoryActor {
         &self,
         id: PatternId,
         deadline: Deadline,
-    ) -> Result<PatternElevationOutcome, PatternMemoryError> {
+    ) -> Result<PatternEndorsementOutcome, PatternMemoryError> {
         let found = self.service.find(id).await?.ok_or(PatternError::Unknown(id))?;
         if let Some(elevation) = found.pattern.elevation {
             let record = self.find_proposal(elevation.proposal, deadline).await?.map(Box::new);
-            return Ok(PatternElevationOutcome { pattern: found.pattern, record });
+            return Ok(PatternEndorsementOutcome { pattern: found.pattern, record });
         }
-        found.pattern.check_proposable((self.now_ms)())?;
+        found.pattern.check_eligible_for_proposal((self.now_ms)())?;
         let proposal = self.build_proposal(found, deadline).await?;
         self.apply_change(id, PatternChange::Propose(proposal.id())).await?;
         let boxed = Box::new(proposal);
         let record = self.consensus.propose(deadline, boxed).await.map_err(unavailable_error)??;
         let pattern = self.record_proposal_outcome(id, &record).await?;
-        Ok(PatternElevationOutcome { pattern, record: Some(Box::new(record)) })
+        Ok(PatternEndorsementOutcome { pattern, record: Some(Box::new(record)) })
     }
 
     /// Builds the consensus proposal to elevate (approve) a pattern, from this node's current view of it.
@@ -186,7 +185,7 @@ impl PatternMemoryActor {
         let unit = self.service.embedding(pattern.id).await?;
         Ok(PatternProposal::new(ProposalDraft {
             pattern_id: pattern.id.to_string(),
-            pattern_embedding: unit.into_iter().map(to_shortest_f64).collect(),
+            pattern_embedding: unit.into_iter().map(f32_to_f64_via_decimal).collect(),
             source_node: active.map_err(unavailable_error)?.node_id.to_hex(),
             confidence: pattern.confidence_at((self.now_ms)()).value(),
             content: Some(content),
@@ -241,13 +240,13 @@ impl PatternMemoryActor {
         let mut unheard = HashMap::new();
         loop {
             ticks.tick().await;
-            self.service.flush_use_counts().await;
+            self.service.flush_search_hit_counts().await;
             self.poll_proposals(&mut unheard).await;
         }
     }
 
-    /// Looks up the outcome of pending proposals. `unknown_since` tracks since when each has been unknown to the consensus
-    /// actor.
+    /// Asks the consensus actor for the outcome of each pending pattern proposal. `unknown_since` maps each proposal
+    /// that it has no record of to the time when that was first noticed.
     async fn poll_proposals(&self, unknown_since: &mut HashMap<ProposalId, Instant>) {
         let proposed = self.service.pending_proposals().await;
         unknown_since.retain(|known, _| proposed.iter().any(|(_, proposal)| proposal == known));
@@ -274,9 +273,9 @@ impl PatternMemoryActor {
     }
 }
 
-/// Converts to the `f64` with the fewest decimal digits that round-trips to this `f32`, since proposals are serialized
-/// as text.
-fn to_shortest_f64(number: f32) -> f64 {
+/// Converts an `f32` to the `f64` with the same shortest decimal form, so that 0.1 is serialized as `0.1`, not as
+/// `0.10000000149011612`.
+fn f32_to_f64_via_decimal(number: f32) -> f64 {
     number.to_string().parse().unwrap_or(f64::from(number))
 }
 
@@ -286,10 +285,10 @@ mod tests {
 
     #[test]
     fn a_number_of_a_proposal_has_no_more_digits_than_it_needs() {
-        assert_eq!(to_shortest_f64(0.1).to_string(), "0.1");
+        assert_eq!(f32_to_f64_via_decimal(0.1).to_string(), "0.1");
         for number in [0.0, -1.0, 0.577_350_26, 1e-20, f32::MIN_POSITIVE] {
             #[expect(clippy::cast_possible_truncation, reason = "that is what is tested")]
-            let back = to_shortest_f64(number) as f32;
+            let back = f32_to_f64_via_decimal(number) as f32;
             assert_eq!(back, number);
         }
     }

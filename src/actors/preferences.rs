@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use bizra_domain::preference::render::render_preferences_prompt;
 use bizra_domain::preference::{
-    ForgetScope, PAGE_MAX, PreferenceLimits, PreferenceObservationResult, PreferenceProfile,
-    PreferenceProfileChange, PreferenceSubjectId, RenderedPreferences, ValidatedPreference,
+    PAGE_MAX, PreferenceLimits, PreferenceObservationResult, PreferenceProfile,
+    PreferenceProfileChange, PreferenceSubjectId, PreferencesToDelete, RenderedPreferences,
+    ValidatedPreference,
 };
 use bizra_os::clock;
 use bizra_store::{Store, StoreError};
@@ -24,7 +25,7 @@ pub const NAME: &str = "preferences";
 pub struct PreferencesActor {
     /// Database that holds the preferences; kept across actor restarts.
     pub store: Arc<Store>,
-    /// Limits on the number of users with stored preferences, and on their notes.
+    /// Limits on the number of users with stored preferences, and on each user's free-text notes.
     pub bounds: PreferenceLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
@@ -49,7 +50,7 @@ impl PreferencesActor {
 impl Actor for PreferencesActor {
     type Msg = PreferencesMsg;
     type State = ();
-    /// Mailbox size: about 50 ms of batched commits.
+    /// Maximum number of queued messages: about as many as the database can commit in 50 ms.
     const MAILBOX_CAPACITY: usize = 256;
 
     async fn start(&self) -> Result<(), ActorError> {
@@ -112,7 +113,7 @@ impl PreferencesActor {
         self.meter.record_observation(observed.effect.as_str());
         // A subject is created by its first value.
         if observed.effect == PreferenceProfileChange::New {
-            self.update_subject_gauge().await;
+            self.update_user_count_gauge().await;
         }
         Ok(observed)
     }
@@ -120,12 +121,12 @@ impl PreferencesActor {
     async fn delete_preferences(
         &self,
         subject: PreferenceSubjectId,
-        selection: ForgetScope,
+        selection: PreferencesToDelete,
     ) -> Result<usize, PreferencesError> {
         let count =
             self.store.forget_preferences(subject, selection).await.map_err(map_store_error)?;
         self.meter.record_deleted_values(count);
-        self.update_subject_gauge().await;
+        self.update_user_count_gauge().await;
         Ok(count)
     }
 
@@ -144,12 +145,12 @@ impl PreferencesActor {
         subject: PreferenceSubjectId,
     ) -> Result<RenderedPreferences, PreferencesError> {
         let rendered = render_preferences_prompt(&self.load_profile(subject).await?);
-        self.meter.record_included_and_omitted_counts(rendered.included.len(), rendered.left_out);
+        self.meter.record_preferences_in_prompt(rendered.included.len(), rendered.left_out);
         Ok(rendered)
     }
 
     /// Refreshes the gauge of users with stored preferences, after one may have been added or removed.
-    async fn update_subject_gauge(&self) {
+    async fn update_user_count_gauge(&self) {
         if let Ok(subjects) = self.store.run_blocking(Store::preference_subject_count).await {
             self.meter.set_user_count(subjects);
         }

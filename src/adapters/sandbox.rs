@@ -30,11 +30,11 @@ const INSTALL_HINT: &str = "in the source directory, run: cargo build --release 
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Time after which a sandbox process counts as frozen, if it misses a ping or overruns the timeout of an agent
-/// invocation.
+/// Grace period for a sandbox process to answer a ping, or to respond after an agent's time limit has expired. After
+/// it, the process is considered hung.
 const FROZEN_AFTER: Duration = Duration::from_secs(5);
 
-/// Timeout for compiling a WebAssembly component: forty times the compile time of one that embeds a Python interpreter.
+/// Timeout for compiling a WebAssembly component. About 40 times what a large one (with a Python interpreter) needs.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum bytes of a sandbox process's standard error that are included in its reported exit reason.

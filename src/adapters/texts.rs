@@ -68,7 +68,8 @@ pub fn read_text_file(dir: &Path, path: &str) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::other("the file is not valid UTF-8"))
 }
 
-/// DNS resolver that returns only public addresses, since a name's owner could point it at a private network (SSRF).
+/// DNS resolver that drops non-public IP addresses, so that a host name cannot be used to reach a private network
+/// (server-side request forgery).
 struct PublicOnlyDnsResolver;
 
 impl Resolve for PublicOnlyDnsResolver {

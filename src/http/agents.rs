@@ -128,7 +128,7 @@ pub(super) struct AgentDetails {
     ending: Option<AgentExitResult>,
 }
 
-fn details_response(record: &AgentRecord) -> Json<AgentDetails> {
+fn agent_details_response(record: &AgentRecord) -> Json<AgentDetails> {
     let receipt = match &record.location {
         AgentLocation::Away(_, receipt) => Some(receipt.clone()),
         _ => None,
@@ -170,7 +170,7 @@ pub(super) async fn run(
         tools: tools.into_iter().flatten().map(Tool::from).collect(),
         input: input.unwrap_or_default(),
     };
-    Ok(details_response(&*app.handles.agents.launch(deadline, Box::new(new)).await??))
+    Ok(agent_details_response(&*app.handles.agents.launch(deadline, Box::new(new)).await??))
 }
 
 /// The WebAssembly agents known to the node.
@@ -214,7 +214,7 @@ pub(super) async fn get_agent_details(
     RequestDeadline(deadline): RequestDeadline,
     agent: Result<Path<String>, PathRejection>,
 ) -> Result<Json<AgentDetails>, ApiError> {
-    Ok(details_response(&*app.handles.agents.find(deadline, agent?.0).await??))
+    Ok(agent_details_response(&*app.handles.agents.find(deadline, agent?.0).await??))
 }
 
 /// A message for a WebAssembly agent.
@@ -280,7 +280,7 @@ pub(super) async fn kill(
     RequestDeadline(deadline): RequestDeadline,
     agent: Result<Path<String>, PathRejection>,
 ) -> Result<Json<AgentDetails>, ApiError> {
-    Ok(details_response(&*app.handles.agents.kill(deadline, agent?.0).await??))
+    Ok(agent_details_response(&*app.handles.agents.kill(deadline, agent?.0).await??))
 }
 
 impl From<AgentError> for ApiError {

@@ -221,15 +221,16 @@ pub(super) async fn count_tokens(
     Ok(Json(TokenCount { input_tokens: estimate::estimate_prompt_tokens(&request) }))
 }
 
-/// Type prefixes of Anthropic-defined client tools. They have no schema, because Anthropic's models are trained on
-/// them.
+/// Prefixes of the `type` of Anthropic's built-in tools that the client executes, such as `bash_`. Requests give no
+/// input schema for them, because Anthropic's models already know it.
 const CLIENT_TOOL_PREFIXES: [&str; 4] = ["bash_", "text_editor_", "computer_", "memory_"];
 
 /// Request header by which Claude Code is recognized.
 pub(super) const X_CLAUDE_CODE_SESSION_ID: HeaderName =
     HeaderName::from_static("x-claude-code-session-id");
 
-/// Prefix of Claude Code's first system block. The line changes with each request and would defeat the prompt cache.
+/// Prefix of the billing line that Claude Code puts at the start of its system prompt. The line changes with each
+/// request, so passing it to the model would prevent prompt cache hits.
 const BILLING_HEADER: &str = "x-anthropic-billing-header:";
 
 /// Parses a request body. Also returns whether the client wants the reasoning in the response.
@@ -272,7 +273,7 @@ pub(super) fn parse_request(
     if !request.system.is_null() {
         let system = history
             .parse_content(request.system, "system", MessageContentOrigin::Earlier(Role::System))?
-            .into_chat_turn(Role::System);
+            .into_chat_message(Role::System);
         let rest = system
             .text()
             .strip_prefix(BILLING_HEADER)
@@ -362,8 +363,8 @@ fn last_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
     CacheBreakpoint::default()
 }
 
-/// Returns the reasoning blocks that a backend signed. The node's own signatures are message ids, which backends cannot
-/// verify.
+/// Returns the `thinking` and `redacted_thinking` blocks that came from an upstream provider and can be sent back to
+/// it. Skips blocks that this node produced: their `signature` is only a message id, which a provider cannot verify.
 fn backend_signed_thinking_blocks(blocks: &Value) -> Vec<Value> {
     let signed = |block: &Value| match (block["type"].as_str()?, block["signature"].as_str()) {
         (THINKING, Some(signature)) if !signature.is_empty() && !signature.starts_with("msg_") => {
@@ -398,7 +399,7 @@ fn add_message(
     let Value::Array(blocks) = message.content else {
         let content =
             history.parse_content(message.content, &format!("{json_path}.content"), source)?;
-        history.push(content.into_chat_turn(role));
+        history.push(content.into_chat_message(role));
         return Ok(());
     };
     let (mut content, mut calls, mut reasoning, mut has_results) =
@@ -440,7 +441,7 @@ fn add_message(
     if !(has_results && content.is_empty()) {
         history.push(
             content
-                .into_chat_turn(role)
+                .into_chat_message(role)
                 .with_tool_calls(calls)
                 .with_reasoning(reasoning.join("\n\n")),
         );

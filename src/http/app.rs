@@ -258,8 +258,8 @@ impl FromRequestParts<AppState> for IdentifiedClient {
     }
 }
 
-/// Extractor for whether the caller may see internal diagnostics: it sends no API key, and either has the node's bearer
-/// token or needs none for read-only endpoints.
+/// Extractor that is true if the caller may see internal diagnostics, such as the reason for a failed health check.
+/// That requires access to the read-only endpoints; callers with an API key never qualify.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaySeeDiagnostics(pub(super) bool);
 

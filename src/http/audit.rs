@@ -14,8 +14,8 @@ use crate::messages::addr::Deadline;
 /// Timeout for writing an audit record. The caller can retry.
 const RECORD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Builds the audit entry for a request. It has the matched route pattern, not the actual path.
-pub(super) fn audited_call_from_request(request: &Request) -> AuditedApiCall {
+/// Builds the audit log entry for a request. Records the route template, such as `/api/v1/keys/{name}`, not the URL.
+pub(super) fn audit_entry_from_request(request: &Request) -> AuditedApiCall {
     let extensions = request.extensions();
     let route = extensions.get::<MatchedPath>().map_or("none", MatchedPath::as_str);
     let id = extensions.get::<RequestId>().map(RequestId::as_str).unwrap_or_default();
@@ -23,7 +23,8 @@ pub(super) fn audited_call_from_request(request: &Request) -> AuditedApiCall {
     new_audit_entry(id, request.method().as_str(), route, peer, request.headers())
 }
 
-/// Builds an audit entry. `method` and `route` must not be caller-supplied text.
+/// Builds an audit log entry for an API call. `method` and `route` are logged verbatim, so they must not be free text
+/// from the client.
 pub(super) fn new_audit_entry(
     request_id: &str,
     method: &str,

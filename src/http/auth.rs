@@ -23,7 +23,7 @@ const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 pub enum AccessClass {
     /// Health checks, open to everyone.
     Open,
-    /// Read-only endpoints. Responses are compressed, so they must not contain secrets.
+    /// Read-only endpoints. Their responses must not contain secrets, because HTTP compression can leak them.
     Read,
     /// Endpoints that do work, such as inference. The request body is read before the handler's timeout starts.
     Act,

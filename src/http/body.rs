@@ -26,11 +26,10 @@ use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
 use crate::http::limits::HttpLimits;
 
-/// Maximum number of JSON values in a request body of any size: as many as 1 MiB of JSON text can hold. Each takes about
-/// 100 bytes once parsed.
+/// Maximum number of JSON values in a request body. Bounds memory use, since each parsed value takes about 100 bytes.
 const VALUES_MAX: usize = 1 << 19;
 
-/// Size in bytes above which a body is parsed on a blocking thread and its values are counted.
+/// Size in bytes above which a JSON body is parsed on a blocking thread and checked against `VALUES_MAX`.
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Extractor that deserializes a JSON body into `T`. Unknown keys are ignored, since older clients send extra ones.
@@ -309,8 +308,8 @@ fn body_timeout_error() -> ApiError {
     ApiError::new(StatusCode::REQUEST_TIMEOUT, "REQUEST_TIMEOUT", error)
 }
 
-/// Parses a request body into `T` as strict I-JSON. The vendor-compatible APIs also accept what their clients send in
-/// schemas, arguments and truncated strings: integers beyond 2^53, deep nesting and lone surrogates.
+/// Parses a request body into `T` as I-JSON (RFC 7493, a strict subset of JSON). On the OpenAI, Anthropic and Ollama
+/// APIs, integers beyond 2^53, deep nesting and unpaired UTF-16 surrogates are tolerated, since clients send them.
 ///
 /// # Errors
 /// 400 if the body is not I-JSON; 422 with the JSON path if a field is missing or has the wrong type.

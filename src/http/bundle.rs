@@ -18,7 +18,7 @@ use crate::http::body::JsonBody;
 use crate::http::envelope::{envelope_removed_error, find_log_entry};
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::openapi::forms::{AnyJson, EnvelopeIdText};
-use crate::http::question::candidate_questions;
+use crate::http::question::reconstruct_model_inputs;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 
@@ -33,7 +33,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Original request and response of an answer, which supply the parts of its proof bundle that the node does not store.
+/// Request body for exporting an answer as a proof bundle (a file that can be verified offline). The client sends its
+/// original request and the response again, because the node does not store all of their content.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(examples(json!({ "request": { "prompt": "The function returns" } })))]
 pub(super) struct BundleRequest {
@@ -76,10 +77,11 @@ pub(super) async fn export_bundle(
     let salt = bundle.salt.take();
     if !request.is_null() {
         let payload = AnswerPayload::from_value(&bundle.envelope["payload"]).ok();
-        let (salt, payload) = salt.zip(payload.filter(AnswerPayload::is_salted)).ok_or_else(|| {
+        let (salt, payload) = salt.zip(payload.filter(AnswerPayload::has_salted_prompt_hash)).ok_or_else(|| {
             invalid_field("request", "a question needs the salt of its hash, which is missing: the answer was erased, or is from an earlier version")
         })?;
-        let questions = candidate_questions(&request, &response, app.pdf_reader(), client).await;
+        let questions =
+            reconstruct_model_inputs(&request, &response, app.pdf_reader(), client).await;
         let questions = questions.map_err(|error| error.with_details("$.request"))?;
         let question = questions.into_iter().find(|it| it.salted_hash(salt) == payload.prompt_hash);
         let question = question.ok_or_else(|| {
@@ -143,7 +145,8 @@ fn bundle_from_log_entry(logged: LoggedEnvelope) -> Option<Bundle> {
     Some(Bundle { salt: logged.salt, text, envelope, ..Bundle::default() })
 }
 
-/// Verifies a client's copy of a response and extracts its proof bundle. Fails unless it holds the envelope `logged`.
+/// Verifies a response that the client sent back, and extracts its proof bundle. Fails if the signed envelope in the
+/// response is not the one that this node recorded as `logged`.
 async fn verify_bundle_from_response(
     response: &Value,
     logged: &LoggedEnvelope,
@@ -169,8 +172,8 @@ async fn verify_bundle_from_response(
     Ok(Bundle { question: None, salt: bundle.salt.or(logged.salt), ..bundle })
 }
 
-/// Adds to `bundle` the transparency log's inclusion proof, and the key rotations from the envelope's signing key to the
-/// active key. If no rotations link the two keys, the proof is omitted, since it would make the bundle invalid.
+/// Adds to `bundle` the proof that its envelope is in the transparency log. If the signing key has changed since, also
+/// adds the rotation records that link the old key to the current one; if there are none, the proof is left out.
 async fn with_log_proof(
     app: &AppState,
     deadline: Deadline,

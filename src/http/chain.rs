@@ -15,7 +15,7 @@ use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::openapi::forms::{DigestHex, NodeIdHex};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::consensus::{ChainStatus, GovernanceVoteRequest};
+use crate::messages::consensus::{ChainStatus, GovernanceChange};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     let changes = [
@@ -187,12 +187,7 @@ async fn vote_to_add_validator(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(subject): JsonBody<ValidatorVoteRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(
-        app.handles
-            .consensus
-            .back(deadline, GovernanceVoteRequest::Admit(subject.node_id))
-            .await??,
-    ))
+    Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Admit(subject.node_id)).await??))
 }
 
 /// Votes for a motion to remove a validator from the validator set.
@@ -210,12 +205,7 @@ async fn vote_to_remove_validator(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(subject): JsonBody<ValidatorVoteRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(
-        app.handles
-            .consensus
-            .back(deadline, GovernanceVoteRequest::Expel(subject.node_id))
-            .await??,
-    ))
+    Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Expel(subject.node_id)).await??))
 }
 
 /// Votes to make this node's constitution (its gate policy file) the policy of the whole federation.
@@ -231,5 +221,5 @@ async fn vote_to_adopt_constitution(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(app.handles.consensus.back(deadline, GovernanceVoteRequest::Constitution).await??))
+    Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Constitution).await??))
 }

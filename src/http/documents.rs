@@ -19,8 +19,8 @@ const FILES_MAX: usize = 64;
 /// Timeout for extracting all PDFs of one request.
 const EXTRACT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Extracted text of a request's files, keyed by the digest of their base64. Extraction runs before the request is
-/// parsed, so that parsing stays a pure function.
+/// Text extracted from the PDFs attached to a request, keyed by the digest of each file's base64 data. Extraction runs
+/// first, so that parsing the request needs no I/O.
 #[derive(Debug, Default)]
 pub(super) struct ExtractedPdfTexts(HashMap<Digest, PdfExtractionResult>);
 
@@ -34,7 +34,8 @@ impl ExtractedPdfTexts {
         Self::extract_from_body(body, app.pdf_reader(), *client).await
     }
 
-    /// As [`Self::extract_from_request`], for the body of an earlier request, which is parsed but not answered.
+    /// Extracts the text of the PDFs attached to a request body. Unlike [`Self::extract_from_request`], needs no
+    /// generation context, so it also works on a past request that is only being parsed again.
     pub(super) async fn extract_from_body(
         body: &Value,
         reader: &PdfReader,

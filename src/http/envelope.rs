@@ -11,7 +11,7 @@ use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::attestation::InTotoStatement;
 use bizra_proof::bytes::from_hex;
-use bizra_proof::envelope::log::{ErasureSelection, PAGE_MAX};
+use bizra_proof::envelope::log::{EnvelopesToErase, PAGE_MAX};
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope,
     ParentEnvelopeRef, TTL_S_MAX,
@@ -446,14 +446,14 @@ pub(super) async fn erase_envelopes(
                 let id = find_log_entry(&app, deadline, client, Ok(Path(text))).await?.head.id;
                 ids.extend((0..).take(CHOICES_MAX).map(|index| id.for_completion_choice(index)));
             }
-            ErasureSelection::Ids(ids)
+            EnvelopesToErase::Ids(ids)
         }
         (None, Some(name), None) => {
             let known = app.handles.accounts.budgets().key(&name).map(|key| key.ledger_account());
             unknown_key = known.is_err().then(|| name.clone());
-            ErasureSelection::Owner(known.unwrap_or_else(|_| ledger_account_name(&name)))
+            EnvelopesToErase::Owner(known.unwrap_or_else(|_| ledger_account_name(&name)))
         }
-        (None, None, Some(true)) => ErasureSelection::All,
+        (None, None, Some(true)) => EnvelopesToErase::All,
         _ => {
             return Err(ApiError::bad_request(
                 "INVALID_FIELD",
@@ -535,8 +535,8 @@ fn parse_envelope_id(name: &str, text: &str) -> Result<EnvelopeId, ApiError> {
     })
 }
 
-/// Rejects a body that is not JSON at all as a malformed request. A body that only violates I-JSON passes, and is
-/// reported as an invalid envelope.
+/// Returns a 400 error if `body` is not syntactically valid JSON. Violations of the stricter I-JSON rules, such as
+/// duplicate keys, pass here and are reported later by envelope verification.
 fn check_is_json(body: &[u8]) -> Result<(), ApiError> {
     match body::parse_strict_json(body) {
         Err(error) if !lenient_parser_accepts(error.problem) => {

@@ -135,7 +135,7 @@ pub(super) async fn status(
         gossip_port: view.port,
         peers: view.peers.len(),
         peer_count: view.peers.len(),
-        peer_list: hide_evidence_from_anonymous(client, view.peers),
+        peer_list: redact_peers_for_anonymous_client(client, view.peers),
         nearby: view.nearby,
         gossip_round: view.round,
         refused_messages: view.refused,
@@ -165,12 +165,12 @@ pub(super) async fn peers(
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<PeerListResponse>, ApiError> {
     let view = app.handles.gossip.view(deadline).await?;
-    Ok(Json(PeerListResponse { peers: hide_evidence_from_anonymous(client, view.peers) }))
+    Ok(Json(PeerListResponse { peers: redact_peers_for_anonymous_client(client, view.peers) }))
 }
 
-/// Removes the evidence of misbehavior from each peer's entry if the client is anonymous, because the evidence contains
-/// an answer generated for a user.
-fn hide_evidence_from_anonymous(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
+/// Clears each peer's `evidence` (proof that the peer misbehaved) if the client is anonymous, because that proof quotes
+/// an answer that was generated for a user.
+fn redact_peers_for_anonymous_client(client: ClientIdentity, mut peers: Vec<Peer>) -> Vec<Peer> {
     if client == ClientIdentity::Anonymous {
         peers.iter_mut().for_each(|peer| peer.evidence = None);
     }

@@ -24,11 +24,11 @@ use crate::http::{stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::SealedAnswer;
 
-/// Response header with the id of the answer's envelope. Client libraries expose headers before the answer is complete,
-/// whereas some drop body fields that their own API does not define.
+/// Response header with the id of the answer's signed envelope. Sent as a header too, because some client libraries
+/// drop unknown body fields, and headers are available before a stream ends.
 const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope");
 
-/// Request headers in which clients name their conversation: Claude Code, Codex (two spellings), and any other client.
+/// Request headers that carry a conversation id: Claude Code's, Codex's (two spellings), and a generic one.
 const SESSION_HEADERS: [&str; 4] =
     ["x-claude-code-session-id", "session-id", "session_id", "x-session-id"];
 
@@ -106,8 +106,8 @@ pub(super) struct ParsedGenerationRequest {
     pub(super) count: usize,
     /// Name of the only backend that may serve the request; `None` lets the router choose.
     pub(super) backend: Option<String>,
-    /// JSON path of the field that requested stored preferences, and the subject (user name) whose preferences to add
-    /// to the system prompt.
+    /// User whose stored preferences are to be added to the system prompt, as (JSON path of the request field for error
+    /// messages, user name).
     pub(super) preferences_of: Option<(&'static str, String)>,
     /// Request content that the model cannot read and that was replaced or omitted.
     pub(super) substitutions: UnreadableContentSubstitutions,

@@ -45,8 +45,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Timeout for querying the actors. It is short so that an unhealthy node responds before the probe times out.
 const ACTOR_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum age of a cached health snapshot. Shorter than a supervisor heartbeat, so failures show promptly; long enough
-/// that the actors are queried at most ten times per second.
+/// Maximum age of a cached health snapshot. Limits health checks to querying the actors ten times per second.
 const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Generic message that replaces the reason for a failed health check if a remote caller lacks the node's bearer token.
@@ -129,7 +128,8 @@ impl HealthCondition {
 #[derive(Debug)]
 pub(super) struct HealthSnapshot {
     condition: HealthCondition,
-    /// Reason why the node is not healthy; `None` if it is healthy or the only problem is a missing actor or backend.
+    /// Explanation of a degraded or unhealthy state. `None` if the node is healthy, or if the only problem is that a
+    /// non-critical actor or a backend is unavailable.
     reason: Option<String>,
     /// Reason why the node is not ready; `None` if it is ready.
     not_ready_reason: Option<String>,
@@ -195,12 +195,12 @@ impl HealthSnapshot {
     }
 }
 
-/// Readiness of inference for a prompt that names no model.
+/// Result of checking whether the node can currently answer a prompt with an automatically chosen model.
 #[derive(Debug)]
 pub(super) struct InferenceHealth {
     /// Whether a prompt that names no model would be answered now.
     pub(super) is_ready: bool,
-    /// Reason why inference is not ready, or a warning that the classifier model of a non-blocking gate is unavailable.
+    /// Reason why inference is not ready. If it is ready, an optional warning that the moderation model is unavailable.
     remark: Option<String>,
 }
 

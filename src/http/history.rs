@@ -17,12 +17,12 @@ use utoipa::ToSchema;
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 
-/// Maximum entries in the response's list of replaced or omitted content. Further content types are counted in the last
-/// entry.
+/// Maximum length of the response's `substitutions` list, which reports request content that the model could not read.
+/// Any excess is added to the count of the last entry.
 const SUBSTITUTIONS_MAX: usize = 32;
 
-/// Maximum total bytes of the files and tool definitions that a request's content parts refer to. Prevents many short
-/// references from expanding into a huge prompt.
+/// Maximum total bytes that attached files and tool references may add to a prompt when they are expanded to text.
+/// Prevents a small request from producing a huge prompt.
 const EXPANDED_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum characters of a client-supplied content type name that are echoed in a placeholder text or in the response.
@@ -156,7 +156,7 @@ impl ParsedMessageContent {
     }
 
     /// Converts the content into a message of `role`, which should not be the tool role.
-    pub(super) fn into_chat_turn(self, role: Role) -> ChatMessage {
+    pub(super) fn into_chat_message(self, role: Role) -> ChatMessage {
         let text = self.texts.join("\n");
         match role {
             Role::System => ChatMessage::system(text),
@@ -307,7 +307,7 @@ impl<'r> ChatHistoryBuilder<'r> {
                             .documents
                             .text_for_content_part(&part)
                             .map_err(|reason| invalid_field(json_path, reason))?;
-                        self.count_expanded_bytes_against_limit(text.len(), json_path)?;
+                        self.enforce_attachment_size_limit(text.len(), json_path)?;
                         self.substitutions.record_substitution(
                             &kind,
                             SubstitutionAction::Text,
@@ -322,7 +322,7 @@ impl<'r> ChatHistoryBuilder<'r> {
                 content.images.append(&mut document.images);
             }
             "tool_reference" => {
-                self.count_expanded_bytes_against_limit(0, json_path)?;
+                self.enforce_attachment_size_limit(0, json_path)?;
                 let tool = self.tools.iter().find(|it| part["tool_name"] == it.name);
                 let Tool { name, description, parameters } = tool.ok_or_else(|| {
                     invalid_field(json_path, "the referenced tool is not in `tools`")
@@ -330,7 +330,7 @@ impl<'r> ChatHistoryBuilder<'r> {
                 let definition =
                     json!({ "name": name, "description": description, "parameters": parameters });
                 let text = format!("[Tool that can now be called] {definition}");
-                self.count_expanded_bytes_against_limit(text.len(), json_path)?;
+                self.enforce_attachment_size_limit(text.len(), json_path)?;
                 content.texts.push(text);
             }
             _ => content.texts.push(self.extract_fallback_text(&part, json_path)?),
@@ -338,7 +338,7 @@ impl<'r> ChatHistoryBuilder<'r> {
         Ok(())
     }
 
-    fn count_expanded_bytes_against_limit(
+    fn enforce_attachment_size_limit(
         &mut self,
         bytes: usize,
         field_path: &str,
@@ -418,7 +418,8 @@ impl<'r> ChatHistoryBuilder<'r> {
         self.turns.push(turn);
     }
 
-    /// Adds the reasoning, the text or a tool call of an assistant, for APIs that send each as an item of its own.
+    /// Merges `turn` into the last message if that is from the assistant and at most one of them has text; otherwise
+    /// adds it as a new message. Needed for APIs that send an assistant's reasoning, text and tool calls separately.
     pub(super) fn append_to_assistant_turn(&mut self, turn: ChatMessage) {
         match self.turns.last_mut() {
             Some(last)
@@ -431,7 +432,8 @@ impl<'r> ChatHistoryBuilder<'r> {
         }
     }
 
-    /// Adds `text` to the last message, so that nothing comes between a tool call and its result.
+    /// Appends `text` to the last message instead of starting a new one, which could separate a tool call from its
+    /// result. Starts a user message if the last message is a system message or there is none.
     pub(super) fn append_to_last_message(&mut self, text: String) {
         match self.turns.last_mut() {
             Some(last) if last.role() != Role::System => last.append(ChatMessage::user(text)),

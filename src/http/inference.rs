@@ -170,9 +170,9 @@ pub(super) struct GeneratedAnswer {
     pub(super) envelope: JsonText,
 }
 
-/// Returns the scores that a caller may want to act on, by checked part and gate: those of failed gates, and that of the
-/// moderation model.
-fn reportable_gate_scores(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
+/// Collects the gate scores to include in a response: those of the gates that failed, and always that of the moderation
+/// model. Keyed by the checked text (such as `input`), then by gate name.
+fn gate_scores_for_response(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
     let mut scores = GateScores::new();
     for (part, receipt) in receipts {
         for verdict in receipt.verdicts().iter().filter(|it| !it.passed || it.gate == Gate::Meaning)
@@ -185,7 +185,7 @@ fn reportable_gate_scores(receipts: &[(&'static str, GateCheckReceipt)]) -> Gate
     scores
 }
 
-/// Gate scores from 0 to 1, by checked part (such as `input`) and gate.
+/// Scores (0 to 1) of guardrail checks, keyed by the checked text (such as `input` or `output`), then by gate name.
 pub(super) type GateScores = BTreeMap<&'static str, BTreeMap<&'static str, f64>>;
 
 impl From<AnswerWithRequestChanges> for GeneratedAnswer {
@@ -212,7 +212,7 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             ttft_ms: duration_to_ms(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
-            scores: reportable_gate_scores(&answer.receipts),
+            scores: gate_scores_for_response(&answer.receipts),
             salt: answer.salt,
             envelope: answer.envelope.json,
         }

@@ -25,8 +25,8 @@ pub struct HttpLimits {
     /// Timeout from accepting a connection to the end of the first request's headers; the connection is then closed.
     /// Also the longest gap within a body (408). Default 5 s.
     pub header_timeout: Duration,
-    /// Timeout from a response to the end of the next request's headers; the connection is then closed. Default 20 s:
-    /// common clients close after 15 s, and the client should close first because it knows whether it is about to send.
+    /// Keep-alive timeout: the connection is closed unless the next request's headers arrive within this time after a
+    /// response. Default 20 s, longer than the 15 s of common clients, so that the client closes first.
     pub idle_timeout: Duration,
     /// Timeout after which a client that reads none of its response is disconnected. Default 20 s.
     pub write_timeout: Duration,

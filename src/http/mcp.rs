@@ -18,7 +18,8 @@ use crate::http::request_log::PreserveErrorBody;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::agents::ToolResult;
 
-/// Supported MCP revisions, newest first. The newest has no `initialize`; each request names the revision instead.
+/// Supported MCP protocol versions, newest first. The newest has no `initialize` handshake; each request states its
+/// version instead.
 const VERSIONS: [&str; 4] = ["2026-07-28", "2025-11-25", "2025-06-18", "2025-03-26"];
 
 /// JSON-RPC error code of MCP for an HTTP header that contradicts the request body.

@@ -410,7 +410,7 @@ impl OllamaMessage {
             }
         }
         match role {
-            Role::System | Role::User => history.push(content.into_chat_turn(role)),
+            Role::System | Role::User => history.push(content.into_chat_message(role)),
             Role::Assistant => {
                 let calls = self.tool_calls.into_iter().flatten().enumerate();
                 let call = |(index, call): (usize, OllamaMessageToolCall)| ToolCall {
@@ -418,7 +418,8 @@ impl OllamaMessage {
                     name: call.function.name,
                     arguments: call.function.arguments.to_string(),
                 };
-                let turn = content.into_chat_turn(role).with_tool_calls(calls.map(call).collect());
+                let turn =
+                    content.into_chat_message(role).with_tool_calls(calls.map(call).collect());
                 pending_calls.extend(turn.tool_calls().iter().cloned());
                 history.push(turn.with_reasoning(self.thinking.unwrap_or_default()));
             }
@@ -437,7 +438,7 @@ impl OllamaMessage {
                     // The client has truncated the matching call from its history.
                     None => {
                         content.prepend("[Tool result]\n");
-                        history.push(content.into_chat_turn(Role::User));
+                        history.push(content.into_chat_message(Role::User));
                     }
                 }
             }
@@ -447,7 +448,7 @@ impl OllamaMessage {
 }
 
 impl OllamaCommonRequestFields {
-    /// Loads or unloads the model, as requested by a request without a prompt.
+    /// Handles a request without a prompt, which in Ollama's API loads the model, or unloads it if `keep_alive` is 0.
     async fn load_or_unload(
         self,
         generation: &GenerationRequestContext,

@@ -43,7 +43,8 @@ use crate::http::router;
 )]
 struct BaseOpenApiDocument;
 
-/// Operation tags, matched against the first path segment after `/api/v1`. The first tag is the default.
+/// Names and descriptions of the OpenAPI tags that group the endpoints. An endpoint gets the tag named like its first
+/// path segment after `/api/v1`, or else the first tag.
 const TAGS: &[(&str, &str)] = &[
     ("node", "Health, status and capabilities of the node."),
     ("actors", "Supervision tree and fault injection."),

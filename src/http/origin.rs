@@ -26,7 +26,7 @@ pub struct OriginAllowlist {
     origins: Vec<String>,
 }
 
-/// Accepted origin of a request.
+/// Kind of request that passed the `Origin` header check: same-origin, or from an allowed CORS origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllowedOrigin {
     /// Same-origin or non-browser request.

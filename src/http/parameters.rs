@@ -102,7 +102,7 @@ pub(super) struct OpenAiJsonSchemaWrapper {
 }
 
 impl ResponseFormat {
-    pub(super) fn into_answer_format(self) -> Option<StructuredOutputFormat> {
+    pub(super) fn into_structured_output_format(self) -> Option<StructuredOutputFormat> {
         match self {
             Self::Text => None,
             Self::JsonObject { schema } => Some(
@@ -183,7 +183,7 @@ impl GenerationParameters {
             },
             reasoning_effort: self.reasoning_effort,
             format: match (
-                self.response_format.and_then(ResponseFormat::into_answer_format),
+                self.response_format.and_then(ResponseFormat::into_structured_output_format),
                 self.grammar,
             ) {
                 (Some(_), Some(_)) => {
@@ -202,9 +202,10 @@ impl GenerationParameters {
     }
 }
 
-/// Resolves the reasoning effort from the explicit level `explicit_effort` and the fields of `body` that turn reasoning on
-/// or off in any supported API. Off takes precedence. On means `medium` unless a level is given, since some chat templates
-/// enable reasoning only on request.
+/// Returns the reasoning effort for a request, from `explicit_effort` and the reasoning on/off switches in `body`.
+///
+/// A switch set to off overrides everything. A switch set to on selects `medium` if no level is given, because some
+/// chat templates enable reasoning only on request.
 fn resolve_reasoning_effort(body: &Value, explicit_effort: Option<String>) -> Option<String> {
     const SWITCHES: [&str; 6] = [
         "/chat_template_kwargs/enable_thinking",
@@ -248,7 +249,8 @@ fn merge_aliases<T: PartialEq>(
     Ok(value.or(other))
 }
 
-/// Predicate for whether a parameter value has no effect, given the request body.
+/// Function that takes a parameter's value and the request body, and returns true if the value would not change the
+/// output, so that the parameter can be ignored.
 type NoOpParameterPredicate = fn(&Value, &Value) -> bool;
 
 /// Unsupported parameters of OpenAI, vLLM, SGLang, llama.cpp, TGI and Ollama that would affect the output, each with a

@@ -81,14 +81,14 @@ pub(super) async fn learn(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<LearnPatternRequest>,
 ) -> Result<Json<LearnResponse>, ApiError> {
-    let lessons = vec![request.into_draft()?];
+    let lessons = vec![request.into_pattern_draft()?];
     let learned = learn_patterns(&app, deadline, lessons).await?.pop();
     let learned = learned.ok_or_else(|| {
         ApiError::internal(
             "the pattern memory actor returned no result for a request to store a pattern",
         )
     })??;
-    Ok(Json(LearnResponse::from_learn_result(&learned, clock::now_ms())))
+    Ok(Json(LearnResponse::from_insert_report(&learned, clock::now_ms())))
 }
 
 /// Stores a batch of patterns (short texts that can later be found by similarity).
@@ -114,13 +114,15 @@ pub(super) async fn learn_batch(
         return Err(ApiError::bad_request("BATCH_TOO_LARGE", error).with_details("$.patterns"));
     }
     let read = |(at, lesson): (usize, LearnPatternRequest)| {
-        lesson.into_draft().map_err(|error| to_api_error(&error, &format!("$.patterns[{at}]")))
+        lesson
+            .into_pattern_draft()
+            .map_err(|error| to_api_error(&error, &format!("$.patterns[{at}]")))
     };
     let lessons = request.patterns.into_iter().enumerate().map(read).collect::<Result<_, _>>()?;
     let learned = learn_patterns(&app, deadline, lessons).await?;
     let now_ms = clock::now_ms();
     let results = learned.into_iter().map(|learned| match learned {
-        Ok(learned) => LearnResponse::from_learn_result(&learned, now_ms),
+        Ok(learned) => LearnResponse::from_insert_report(&learned, now_ms),
         Err(error) => LearnResponse::refused(to_api_error(&error, "$").code(), &error),
     });
     Ok(Json(LearnBatchResponse { results: results.collect() }))

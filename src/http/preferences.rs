@@ -6,8 +6,8 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_domain::preference;
 use bizra_domain::preference::{
-    ForgetScope, InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting,
-    PreferenceSubjectId, PreferenceSubjectPagination, PreferenceWithConfidence,
+    InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting, PreferenceSubjectId,
+    PreferenceSubjectPagination, PreferenceWithConfidence, PreferencesToDelete,
     ValidatedPreference, append_preferences,
 };
 use bizra_gates::score::Score;
@@ -93,8 +93,8 @@ pub(super) struct PreferenceResponse {
     confidence: f64,
     /// Number of times the user was observed to choose this value.
     observations: u64,
-    /// Whether the value is added to system prompts. The first value to reach a confidence of 0.7 is active until
-    /// another one reaches 0.7 and leads by 0.1.
+    /// True if this value is added to the user's system prompts. A value becomes active at a confidence of 0.7; to
+    /// replace an active value, it must also exceed that value's confidence by 0.1.
     active: bool,
     /// Time of the last observation.
     #[schema(value_type = TimeText)]
@@ -302,13 +302,15 @@ pub(super) async fn delete_preferences(
     let subject = parse_preference_subject_id("$.subject", &subject)?;
     let kind = r#type.as_deref().map(PreferenceKind::parse).transpose()?;
     let selection = match (kind, key) {
-        (None, None) => ForgetScope::All,
+        (None, None) => PreferencesToDelete::All,
         (None, Some(_)) => {
             let error = "`key` names a custom preference, so `type` must be custom";
             return Err(ApiError::bad_request("INVALID_PREFERENCE", error).with_details("$.type"));
         }
-        (Some(kind), None) => ForgetScope::Kind(kind),
-        (Some(kind), Some(key)) => ForgetScope::Slot(PreferenceSetting::parse(kind, Some(&key))?),
+        (Some(kind), None) => PreferencesToDelete::Kind(kind),
+        (Some(kind), Some(key)) => {
+            PreferencesToDelete::Slot(PreferenceSetting::parse(kind, Some(&key))?)
+        }
     };
     let forgotten = app.handles.preferences.forget(deadline, subject.clone(), selection).await??;
     Ok(Json(DeletePreferencesResponse { subject: subject.to_string(), forgotten }))

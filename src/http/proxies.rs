@@ -107,8 +107,7 @@ pub(super) fn has_proxy_header(headers: &HeaderMap) -> bool {
 
 /// Whether the `Host` header is `localhost` or a loopback address, as in requests from local programs.
 ///
-/// By default nginx sends such a `Host` too, so the calling function also treats HTTP/1.0, which nginx uses and current
-/// clients do not, as a sign of a proxy.
+/// This does not prove that the client is local: by default, an nginx reverse proxy sends such a `Host` too.
 fn has_loopback_host(headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     // A request without a valid `Host` is rejected elsewhere.

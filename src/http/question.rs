@@ -15,13 +15,15 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::{anthropic, inference, infill, ollama, openai};
 
-/// Parses the request `body` in each API format that it may have, and returns the resulting questions (model inputs). The
-/// caller picks the one that matches the envelope's prompt hash. `response` is the node's response to the request, and
-/// supplies any user preferences that the node added to the system prompt.
+/// Reconstructs the model input (messages, tools and output format) from a saved API request, so that the caller can
+/// compare it with the prompt hash in a signed envelope.
+///
+/// The API format of `body` is unknown, so this returns one candidate per format that parses. `response` is the node's
+/// response to the request, and supplies any user preferences that were added to the system prompt.
 ///
 /// # Errors
 /// If `body` is valid in no API format: the parse error of the likeliest format.
-pub(super) async fn candidate_questions(
+pub(super) async fn reconstruct_model_inputs(
     body: &Value,
     response: &Value,
     reader: &PdfReader,
@@ -65,16 +67,17 @@ pub(super) async fn candidate_questions(
     first_error.filter(|_| questions.is_empty()).map_or(Ok(questions), Err)
 }
 
-/// Prints the questions (model inputs) that an API request may stand for, on behalf of the CLI, which has no request
-/// parsers. Reads `[request, response]` as JSON from standard input, and writes `{"Ok": [question, ...]}` or `{"Err":
-/// message}`.
+/// Reconstructs the possible model inputs of a saved API request, and prints them as JSON. The CLI runs this in a
+/// subprocess to verify a prompt hash, because the CLI cannot parse API requests itself.
+///
+/// Reads `[request, response]` from standard input, and writes `{"Ok": [question, ...]}` or `{"Err": message}`.
 ///
 /// # Errors
 /// If the input is not such a pair, or the output cannot be written.
-pub fn print_candidate_questions() -> io::Result<()> {
+pub fn print_reconstructed_model_inputs() -> io::Result<()> {
     let (body, response) = serde_json::from_reader::<_, (Value, Value)>(io::stdin().lock())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let questions = runtime.block_on(candidate_questions(
+    let questions = runtime.block_on(reconstruct_model_inputs(
         &body,
         &response,
         &PdfReader::default(),

@@ -119,7 +119,7 @@ impl HttpRateLimiter {
             RateLimitClass::Privileged => 3,
         };
         let error = "rate limit exceeded";
-        self.with_client_token_buckets(peer, headers, |buckets, client, now_ns| {
+        self.apply_limit_unless_exempt(peer, headers, |buckets, client, now_ns| {
             buckets.try_take_token(client, kind, now_ns)
         })
         .map_err(|wait| ApiError::too_many_requests("RATE_LIMITED", error, wait))
@@ -135,13 +135,13 @@ impl HttpRateLimiter {
         headers: &HeaderMap,
     ) -> Result<(), ApiError> {
         let error = "too many requests with an invalid token";
-        self.with_client_token_buckets(peer, headers, |buckets, client, now_ns| {
+        self.apply_limit_unless_exempt(peer, headers, |buckets, client, now_ns| {
             buckets.try_take_token(client, BAD_TOKEN_BUCKET, now_ns)
         })
         .map_err(|wait| ApiError::too_many_requests("TOO_MANY_BAD_TOKENS", error, wait))
     }
 
-    fn with_client_token_buckets(
+    fn apply_limit_unless_exempt(
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,

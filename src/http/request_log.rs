@@ -37,12 +37,12 @@ const CLIENT_CLOSED_REQUEST: u16 = 499;
 const DEFAULT_CSP: HeaderValue =
     HeaderValue::from_static("default-src 'none'; frame-ancestors 'none'");
 
-/// Error code of a request, for its log line. A stream puts a clone in the response extensions and sets it later, after
-/// the status has been sent.
+/// Shared, write-once slot for the error code in a request's log line. Lets a streaming response report an error that
+/// occurs after the HTTP status was sent.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LoggedErrorCodeCell(Arc<OnceLock<&'static str>>);
+pub(super) struct RequestLogErrorCode(Arc<OnceLock<&'static str>>);
 
-impl LoggedErrorCodeCell {
+impl RequestLogErrorCode {
     /// Sets the error code for the request's log line, unless one is already set.
     pub(super) fn set(&self, code: &'static str) {
         let _ = self.0.set(code);
@@ -89,7 +89,7 @@ pub(super) async fn track_request(
         .unwrap_or_else(|_| Err(ApiError::internal("an HTTP request handler panicked")))
         .unwrap_or_else(IntoResponse::into_response);
 
-    record.code = response.extensions_mut().remove::<LoggedErrorCodeCell>().unwrap_or_default();
+    record.code = response.extensions_mut().remove::<RequestLogErrorCode>().unwrap_or_default();
     if let Some(code) = render_error_body(&mut response, &id, shape) {
         record.code.set(code);
     }
@@ -216,7 +216,7 @@ struct RequestLogGuard {
     started: Instant,
     status: u16,
     is_probe: bool,
-    code: LoggedErrorCodeCell,
+    code: RequestLogErrorCode,
     permit: Option<OwnedSemaphorePermit>,
     /// Request span, held here because the body may outlast the response headers.
     span: Span,
@@ -238,7 +238,7 @@ impl RequestLogGuard {
             started: Instant::now(),
             status: CLIENT_CLOSED_REQUEST,
             is_probe,
-            code: LoggedErrorCodeCell::default(),
+            code: RequestLogErrorCode::default(),
             permit: None,
             span,
             _in_flight: metrics.track_in_flight_request(),

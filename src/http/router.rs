@@ -74,7 +74,8 @@ pub(super) struct RouteGroup {
     openapi: OpenApi,
 }
 
-/// Declares routes: each of `paths` is `routes!(handler, ...)` with all handlers of one path.
+/// Creates a group of routes that share an access class, rate limit and timeout. Each element of `paths` is the result
+/// of utoipa's `routes!` macro for the handlers of one URL path.
 pub(super) fn route_group<const N: usize>(
     class: AccessClass,
     rate: RateLimitClass,
@@ -313,12 +314,12 @@ async fn authorize_and_enforce_deadline(
         }
         request.extensions_mut().insert(IdentifiedClient(client));
     }
-    let mut permit = app.body_memory_limiter().new_empty_permit(client);
+    let mut permit = app.body_memory_limiter().new_zero_byte_permit(client);
     let answering = async {
         match class {
             AccessClass::Open | AccessClass::Read => {}
             AccessClass::Privileged => {
-                audit::write_audit_record(&app, audit::audited_call_from_request(&request)).await?
+                audit::write_audit_record(&app, audit::audit_entry_from_request(&request)).await?
             }
             // Receive the body first, so that a slow upload does not consume the generation deadline.
             AccessClass::Act => {

@@ -95,8 +95,8 @@ impl ConnectionPermit {
     }
 }
 
-/// Readiness of the node for new requests. Cleared before the listener stops, so that load balancers can route
-/// elsewhere.
+/// Shared shutdown flags of the HTTP server. They make `/readyz` fail before the listener stops, so that load balancers
+/// route elsewhere, and signal in-flight requests to abort.
 #[derive(Clone, Debug, Default)]
 pub struct ServerShutdownState(Arc<ServerShutdownFlags>);
 

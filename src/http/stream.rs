@@ -22,7 +22,7 @@ use crate::http::generation::{
     set_envelope_header,
 };
 use crate::http::request_id::{RequestId, random_bytes};
-use crate::http::request_log::LoggedErrorCodeCell;
+use crate::http::request_log::RequestLogErrorCode;
 use crate::http::server::ServerShutdownState;
 use crate::messages::addr::ActorName;
 use crate::messages::http::NAME;
@@ -62,7 +62,7 @@ struct StreamingResponseState<S> {
     id: RequestId,
     readiness: ServerShutdownState,
     /// Error code for the request's log line.
-    code: LoggedErrorCodeCell,
+    code: RequestLogErrorCode,
     /// Whether the stream's final event has been queued or sent.
     is_finished: bool,
 }
@@ -107,7 +107,7 @@ pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
         // Some proxies hold back the headers until the body starts.
         ready = encoder.encode_keep_alive("");
     }
-    let code = LoggedErrorCodeCell::default();
+    let code = RequestLogErrorCode::default();
     let left = code.clone();
     let is_over = false;
     let running = StreamingResponseState {

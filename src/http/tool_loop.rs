@@ -61,7 +61,8 @@ pub(super) async fn expand_server_side_tools(
     Ok(true)
 }
 
-/// Generates until the model stops calling the node's tools. A stream gets the final answer as a single chunk.
+/// Generates an answer, runs any server-side tools that the model calls, and repeats with their results until the model
+/// calls no more of them. A streaming client gets the final answer as a single chunk.
 pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
     generation: GenerationRequestContext,
     mut request: Box<InferenceRequest>,

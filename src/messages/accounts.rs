@@ -11,8 +11,8 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    AnswerAttribution, ApiKeyDenial, ApiKeyRegistry, LedgerEntry, StoredApiKey, TokenReservation,
-    UsageCounters, UsageUpperBound, client_data_owner_id,
+    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, PrivateAnswerMetadata, StoredApiKey,
+    TokenReservation, UsageCounters, UsageUpperBound, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 use crate::messages::ledger::ApiKeyStatus;
 use crate::metrics::UsageLedgerMeter;
 
-/// Maximum number of one client's requests that may wait for token budget reserved by that client's running requests.
+/// Maximum number of requests per client that may queue while the client's token budget is fully reserved.
 const WAITING_MAX: usize = 32;
 
 /// Shared handle to the node's API keys and token budgets; cheap to clone.
@@ -191,7 +191,8 @@ impl TokenBudgetHold {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates the bill that charges this request's token `usage` of `model` on `machine` to the client's account.
+    /// Creates a pending charge to the client's account for the tokens (`usage`) that this request used. `machine` and
+    /// `model` name the machine and the model that served the request.
     pub fn create_usage_charge(
         self: &Arc<Self>,
         machine: &str,
@@ -209,8 +210,8 @@ impl TokenBudgetHold {
         }
     }
 
-    /// Returns a copy of this reservation that is never billed, for the node's own follow-up work on the request. That
-    /// work is queued as the same client.
+    /// Returns a copy of this token reservation that charges nothing to the client. Used for extra model calls that the
+    /// node itself makes for the request, which are still queued under the client's identity.
     pub fn unbilled_copy(&self) -> Arc<Self> {
         Arc::new(Self {
             accounts: ClientAccounts::default(),
@@ -225,7 +226,7 @@ impl TokenBudgetHold {
         self.state().owed.is_some()
     }
 
-    /// Records that text was sent to the client, which is billed however the request ends.
+    /// Records that generated text has reached the client, so the request is billed even if it later fails.
     pub fn mark_output_sent(&self) {
         self.state().is_sent = true;
     }
@@ -266,8 +267,8 @@ impl Drop for TokenBudgetHold {
     }
 }
 
-/// Token usage of a request, to be charged to a client's account. Keeps the budget reservation alive, so that nothing
-/// else is charged while the bill is being persisted.
+/// Token usage of a request that has not been charged to the client's account yet. Keeps the request's budget
+/// reservation alive until the charge is persisted, which prevents double billing.
 #[derive(Clone, Debug)]
 pub struct PendingUsageCharge {
     /// Usage ledger entry that debits the client's account.
@@ -279,32 +280,35 @@ pub struct PendingUsageCharge {
 }
 
 impl PendingUsageCharge {
-    /// Arranges for this bill to be charged when the request's budget reservation is dropped, unless another bill of
-    /// the request is paid first.
+    /// Makes this the request's fallback charge: if the request ends without a persisted charge, for example because
+    /// the client disconnected, this usage is billed when its token reservation is dropped.
     pub fn charge_on_drop(self) {
         self.hold.state().owed = Some(self.debit);
     }
 
     /// Attaches the prompt hash salt and the conversation id of `request` to this charge, to be stored with the answer.
     #[must_use]
-    pub fn with_salt_and_conversation(self, request: &InferenceRequest) -> Self {
+    pub fn with_prompt_salt_and_conversation_id(self, request: &InferenceRequest) -> Self {
         // With the owner in the hash, nobody can add a turn to another's conversation.
         let hash = |session: &String| {
-            domain_separated_digest(format!("{}\0{session}", self.answer_owner_id()).as_bytes())
+            domain_separated_digest(
+                format!("{}\0{session}", self.requesting_client_id()).as_bytes(),
+            )
         };
         let conversation =
             request.session_id.as_ref().map(|it| format!("{:.32}", hash(it).to_hex()));
         Self { conversation, salt: request.salt, ..self }
     }
 
-    fn answer_owner_id(&self) -> String {
-        client_data_owner_id(self.hold.client, &self.debit.account)
+    fn requesting_client_id(&self) -> String {
+        client_storage_id(self.hold.client, &self.debit.account)
     }
 
-    /// Returns the data to store with the answer's envelope. `turn` is the answer's position in its conversation.
-    pub fn attribution(&self, turn: Option<u64>) -> AnswerAttribution {
-        AnswerAttribution {
-            owner: Some(self.answer_owner_id()),
+    /// Returns the metadata to store with a signed answer: the client that it belongs to, the usage charge, the prompt
+    /// hash salt, and its position (`turn`) in the conversation.
+    pub fn attribution(&self, turn: Option<u64>) -> PrivateAnswerMetadata {
+        PrivateAnswerMetadata {
+            owner: Some(self.requesting_client_id()),
             debit: self.debit.clone(),
             salt: self.salt,
             turn: self.conversation.clone().zip(turn),

@@ -29,8 +29,8 @@ mod binding;
 mod callers;
 mod mail;
 
-/// Number of crashes while handling one message after which the message counts as a poison message. External kills do
-/// not count, nor do exits that merely aborted the message's spawned work.
+/// Number of times that one message may crash an actor before it is no longer resent. Exits that the message did not
+/// cause, such as an external kill, do not count.
 const CRASHES_MAX: usize = 3;
 
 /// Backoff before resending to an actor that dropped a message but still looks alive.
@@ -293,12 +293,12 @@ impl<M: ActorMessage> Addr<M> {
                 }
                 (SendOutcome::Refused(generation), _) => generation,
                 (SendOutcome::Unbound, _) => {
-                    self.with_deadline(deadline, self.wait_until_bound()).await??;
+                    self.with_deadline(deadline, self.wait_until_actor_running()).await??;
                     continue;
                 }
             };
             self.mailbox.meter.retries.inc();
-            permit = permit.renew_for_resend();
+            permit = permit.transfer_slot_for_resend();
             self.with_deadline(deadline, self.wait_for_restart(generation)).await?;
             if blamed.len() >= CRASHES_MAX {
                 let killed = self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner);
@@ -368,7 +368,7 @@ impl<M: ActorMessage> Addr<M> {
     }
 
     /// Waits until an actor instance is running at this address.
-    async fn wait_until_bound(&self) -> Result<(), CallError> {
+    async fn wait_until_actor_running(&self) -> Result<(), CallError> {
         let mut succession = self.mailbox.binding.subscribe();
         // The mailbox holds the sender, so the channel cannot close while we wait.
         let found = succession.wait_for(|now| now.serving != AddrBindingState::Unbound).await;
@@ -416,8 +416,8 @@ impl<M: ActorMessage> Addr<M> {
         error
     }
 
-    /// Directs this address to the newly started `actor`, unless that instance (`generation`) is known to have exited
-    /// already.
+    /// Routes this address's messages to the newly started `actor`, whose start count is `generation`. Does nothing if
+    /// that actor instance has already exited.
     pub(crate) fn bind(&self, generation: u64, actor: ActorRef<MailboxItem<M>>) {
         self.mailbox.binding.send_if_modified(|now| {
             let is_due = now.bind(generation);
@@ -430,8 +430,8 @@ impl<M: ActorMessage> Addr<M> {
         });
     }
 
-    /// Records that the actor instance `generation` was killed externally, not by a message. Call before
-    /// [`Addr::detach_incarnation`].
+    /// Records that the actor instance with start count `generation` was killed from outside, so that the exit is not
+    /// blamed on the message that it was handling. Call before [`Addr::detach_incarnation`].
     pub(crate) fn mark_killed(&self, generation: u64) {
         self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner).add(generation);
     }

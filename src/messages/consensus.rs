@@ -28,8 +28,8 @@ pub enum ConsensusError {
     /// The disk is full.
     #[error("{0}")]
     DiskFull(String),
-    /// The node's database was copied or restored from a backup, and the original node may have voted differently or
-    /// still be voting.
+    /// Consensus is disabled because the node's database is a copy or a restored backup: voting could contradict the
+    /// original node's votes.
     #[error(
         "this node's database is a copy, so consensus is disabled; once the original node is retired, stop \
          the node and run: bizra restore --accept"
@@ -128,7 +128,7 @@ pub struct MotionStatus {
 
 /// Change to the validator set or the constitution that the node's owner wants to vote for.
 #[derive(Clone, Copy, Debug)]
-pub enum GovernanceVoteRequest {
+pub enum GovernanceChange {
     /// Adds this member to the validator set.
     Admit(NodeId),
     /// Removes this member from the validator set.
@@ -155,14 +155,14 @@ requests! {
         blocks => Blocks { first: u64 } -> Result<Vec<CommittedBlock>, ConsensusError>;
         /// Returns the latest transparency log checkpoint that the federation cosigned.
         witnessed => Witnessed {} -> Result<Option<String>, ConsensusError>;
-        /// Drafts and signs a genesis document with the current members as founders. If the node has already signed a
-        /// draft, it signs another only if `instead` is set.
+        /// Starts to set up consensus: drafts and signs a genesis document that names the current federation members as
+        /// the first validators. If the node has already signed a draft, it signs another only if `instead` is set.
         found => Found { name: String, threshold: Option<usize>, instead: bool }
             -> Result<ChainStatus, ConsensusError>;
         /// Signs another member's draft of the genesis document, which founds the federation's consensus.
         sign_draft => SignDraft { id: Digest, instead: bool } -> Result<ChainStatus, ConsensusError>;
         /// Votes for a change to the validator set or the constitution. Replies once a block records the vote.
-        back => Back { motion: GovernanceVoteRequest } -> Result<ChainStatus, ConsensusError>;
+        back => Back { motion: GovernanceChange } -> Result<ChainStatus, ConsensusError>;
         /// Leaves the validator set, if this node is in it, so that the other validators do not wait for its vote.
         resign => Resign {} -> Result<(), ConsensusError>;
     }

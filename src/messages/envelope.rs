@@ -1,6 +1,6 @@
 //! Requests to the envelope actor: sealing, verification, the envelope log and the replay window.
 
-use bizra_proof::envelope::log::ErasureSelection;
+use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope, SealError,
     SealedEnvelope, VerifyReport,
@@ -35,8 +35,9 @@ requests! {
         find => Find { id: EnvelopeId } -> Result<Option<LoggedEnvelope>, SealError>;
         /// Lists the envelopes sealed by this node, newest first.
         log => Log { page: EnvelopeLogPageQuery } -> Result<Vec<EnvelopeSummary>, SealError>;
-        /// Erases the selected envelopes from every file of the node's database, and returns their count. Their hashes remain.
-        erase => Erase { erasure: ErasureSelection } -> Result<u64, SealError>;
+        /// Permanently deletes the selected envelopes from all database files, and returns how many were deleted. Their
+        /// hashes stay in the transparency log.
+        erase => Erase { erasure: EnvelopesToErase } -> Result<u64, SealError>;
         /// Lists the envelopes of the latest `count` answers in a conversation, newest first.
         turns => Turns { conversation: String, count: usize } -> Result<Vec<EnvelopeId>, SealError>;
         /// Signs a checkpoint of the current transparency log.

@@ -43,7 +43,7 @@ pub enum Topic {
 
 impl Topic {
     /// All topics with their wire names. A new topic needs an entry here, an arm in [`Event::topic`], and a call of
-    /// [`EventBus::mark_topics_as_having_publisher`] where its publisher is created.
+    /// [`EventBus::register_published_topics`] where its publisher is created.
     pub const ALL: [(Self, &'static str); 8] = [
         (Self::Actors, "actors"),
         (Self::Inference, "inference"),
@@ -85,7 +85,7 @@ pub enum Event {
     /// A pattern was learned, changed or removed.
     Pattern(PatternEvent),
     /// An alert opened or was resolved.
-    Finding(FindingEvent),
+    Finding(AnomalyAlertEvent),
 }
 
 impl Event {
@@ -375,12 +375,12 @@ pub enum PatternEvent {
 
 /// Event about an alert of the anomaly detector.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct FindingEvent {
+pub struct AnomalyAlertEvent {
     /// Change of the alert: `found` when it opens, `resolved` when it ends.
     pub what: &'static str,
     /// Alert id.
     pub id: u32,
-    /// Group of related alerts: the id of the first alert that started at about the same time.
+    /// Id shared by alerts that started at about the same time; it is the id of the first of them.
     pub group: u32,
     /// Severity of the alert.
     pub severity: bizra_hunter::AlertSeverity,
@@ -423,7 +423,8 @@ struct TopicChannel {
 struct TopicChannelState {
     /// Sequence number of the last event.
     last: u64,
-    /// Set on subscribe, cleared when a send finds no receiver. Querying the channel would take a second lock.
+    /// True if the topic may have subscribers. Cached here because asking the broadcast channel would take a second
+    /// lock.
     has_subscribers: bool,
 }
 
@@ -467,8 +468,8 @@ impl EventBus {
         }
     }
 
-    /// Declares that these topics have a publisher in this node.
-    pub fn mark_topics_as_having_publisher(&self, topics: impl IntoIterator<Item = Topic>) {
+    /// Records that this node publishes events on `topics`, so that clients may subscribe to them.
+    pub fn register_published_topics(&self, topics: impl IntoIterator<Item = Topic>) {
         for topic in topics {
             self.channel(topic).has_publisher.store(true, Ordering::Release);
         }

@@ -24,7 +24,7 @@ invite => Invite { seconds: u32, uses: u32, role: MemberRole } -> Result<IssuedI
 block => Block { node_id: NodeId, is_blocked: bool } -> Result<Peer, FederationError>;
 /// Sets the name by which members know this machine.
 rename => Rename { name: String } -> Result<(), FederationError>;
-/// Deletes the peers' answers that were kept as evidence because those answers failed verification.
+/// Deletes the stored evidence against peers: their answers that failed verification.
 forget_evidence => ForgetEvidence {} -> Result<(), FederationError>;
 /// Clears the penalties on a member's reputation, so that it receives requests again.
         forgive => Forgive { node_id: NodeId } -> Result<Peer, FederationError>;

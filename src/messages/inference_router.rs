@@ -127,7 +127,8 @@ requests! {
         } -> Result<String, InferenceError>;
         /// Lists the models that backends have reported, starting with those that the node runs itself (the `edge` tier).
         models => Models {} -> Vec<ModelInfo>;
-        /// Checks whether a prompt without a model name would reach a working backend; the error says why not.
+        /// Readiness check: succeeds if a working backend can serve a request that names no model, and otherwise
+        /// returns the reason.
         ready => Ready {} -> Result<(), String>;
         /// Returns the status of each backend, in configuration order.
         backends => Backends {} -> Vec<BackendInfo>;

@@ -73,7 +73,7 @@ impl std::fmt::Debug for CreatedApiKey {
 pub struct UsageReport {
     /// One line for each account, machine and model.
     pub usage: Vec<UsageReportRow>,
-    /// Whether debits and credits sum to zero, as they do unless the store is damaged.
+    /// True if the usage ledger's debits and credits sum to zero. False indicates a damaged database.
     pub balanced: bool,
 }
 
@@ -104,8 +104,8 @@ pub struct MemberBalance {
     pub gave: u64,
     /// Tokens that this node served to the peer, according to usage receipts signed by both nodes.
     pub took: u64,
-    /// Tokens served to the peer that no signed receipt covers yet: those of the last few seconds, and of interrupted
-    /// answers.
+    /// Tokens that this node generated for the peer and that are not in a signed usage receipt yet, because the answers
+    /// were very recent or were interrupted.
     pub unsigned: u64,
     /// Usage receipts: the token totals that both nodes have signed.
     #[schema(value_type = Vec<Object>)]

@@ -39,7 +39,7 @@ requests! {
         forget => Forget { id: PatternId } -> Result<PatternChangeResult, PatternMemoryError>, once;
         /// Asks the federation to vote on elevating (endorsing) a pattern, which takes effect once consensus commits
         /// it.
-        elevate => Elevate { id: PatternId } -> Result<PatternElevationOutcome, PatternMemoryError>;
+        elevate => Elevate { id: PatternId } -> Result<PatternEndorsementOutcome, PatternMemoryError>;
     }
 }
 
@@ -67,7 +67,7 @@ pub struct PatternChangeResult {
 
 /// Result of asking the federation to vote on elevating (endorsing) a pattern.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PatternElevationOutcome {
+pub struct PatternEndorsementOutcome {
     /// Current state of the pattern.
     pub pattern: Arc<Pattern>,
     /// Record of the consensus proposal; `None` if the pattern was decided earlier and that record is no longer stored.

@@ -1,8 +1,8 @@
 //! Requests to the preferences actor, which learns users' response preferences.
 
 use bizra_domain::preference::{
-    ForgetScope, PreferenceLimitError, PreferenceObservationResult, PreferenceProfile,
-    PreferenceSubjectId, PreferenceSubjectPagination, RenderedPreferences, ValidatedPreference,
+    PreferenceLimitError, PreferenceObservationResult, PreferenceProfile, PreferenceSubjectId,
+    PreferenceSubjectPagination, PreferencesToDelete, RenderedPreferences, ValidatedPreference,
 };
 
 use crate::messages::requests::requests;
@@ -30,7 +30,7 @@ requests! {
             -> Result<PreferenceObservationResult, PreferencesError>, once;
         /// Deletes the selected preferences of a user (`subject`), and returns the number of deleted values once that
         /// is persisted.
-        forget => Forget { subject: PreferenceSubjectId, selection: ForgetScope }
+        forget => Forget { subject: PreferenceSubjectId, selection: PreferencesToDelete }
             -> Result<usize, PreferencesError>, once;
         /// Returns the learned preferences of a user (`subject`).
         find => Find { subject: PreferenceSubjectId } -> Result<PreferenceProfile, PreferencesError>;

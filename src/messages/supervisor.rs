@@ -89,7 +89,7 @@ pub struct ActorInfo {
     pub waiting: usize,
     /// Mailbox capacity.
     pub waiting_max: usize,
-    /// Kind of the message whose handling is past its deadline, if any; otherwise that of the message being handled.
+    /// Type of the message that the actor is handling. A message that is past its deadline is reported in preference.
     pub handling: Option<&'static str>,
     /// Handler statistics since the actor last started, by message kind.
     pub handled: Vec<HandledMessageTotals>,

@@ -58,8 +58,8 @@ pub(super) struct ActorMetrics {
     stuck: Family<ActorLabel, Gauge>,
 }
 
-/// Returns a histogram for message handler time, with buckets from 1 microsecond to 4 seconds, by a factor of four. A
-/// gate check is at the low end; generation does not run inside a handler.
+/// Returns a histogram for the run time of actor message handlers, with buckets from 1 microsecond to 4 seconds, each
+/// four times the previous one.
 fn handler_time_histogram() -> Histogram {
     Histogram::new(exponential_buckets(1e-6, 4.0, 12))
 }

@@ -21,7 +21,7 @@ pub struct ProposalOutcomeLabel {
 /// Prometheus label for whether a peer's answer came from the model that the peer claimed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct SpotCheckResultLabel {
-    /// `own` if the claimed model generated the answer, otherwise `foreign`.
+    /// Result of the check: `own` if the peer's answer came from the model that the peer named, `foreign` if not.
     pub found: &'static str,
 }
 

@@ -19,7 +19,7 @@ pub struct UsageLedgerMeter {
 
 impl Metrics {
     /// Returns the request and token counters per account.
-    pub fn ledger_meter(&self) -> UsageLedgerMeter {
+    pub fn usage_ledger_meter(&self) -> UsageLedgerMeter {
         self.0.ledger.clone()
     }
 }

@@ -44,7 +44,7 @@ impl ModelPullMeter {
 
 impl Metrics {
     /// Returns the model pull metrics.
-    pub fn pull_meter(&self) -> ModelPullMeter {
+    pub fn model_pull_meter(&self) -> ModelPullMeter {
         self.0.pulls.clone()
     }
 }

@@ -66,7 +66,7 @@ impl PatternMeter {
 
     /// Counts a request to store a pattern, by outcome: `new`, `merged`, `known`, `refused`, or `failed` if it could
     /// not be stored.
-    pub(crate) fn record_learn_outcome(&self, outcome: &'static str) {
+    pub(crate) fn record_insert_outcome(&self, outcome: &'static str) {
         self.lessons.get_or_create(&ProposalOutcomeLabel { outcome }).inc();
     }
 
@@ -81,7 +81,7 @@ impl PatternMeter {
     }
 
     /// Counts a pattern that the federation voted to elevate (endorse).
-    pub(crate) fn record_elevation(&self) {
+    pub(crate) fn record_pattern_endorsed(&self) {
         self.elevated.inc();
     }
 

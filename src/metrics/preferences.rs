@@ -63,7 +63,7 @@ impl PreferenceMeter {
     }
 
     /// Counts the preferences that were written into a model's prompt, and those omitted for lack of space.
-    pub(crate) fn record_included_and_omitted_counts(&self, included: usize, omitted: usize) {
+    pub(crate) fn record_preferences_in_prompt(&self, included: usize, omitted: usize) {
         self.told.inc_by(u64::try_from(included).unwrap_or(u64::MAX));
         self.left_out.inc_by(u64::try_from(omitted).unwrap_or(u64::MAX));
     }

@@ -66,7 +66,7 @@ impl fmt::Debug for MetricScrapeCallbacks {
 }
 
 /// Registers the standard `process_*` metrics, which have no prefix.
-pub(super) fn register_process(registry: &mut Registry) -> Arc<MetricScrapeCallbacks> {
+pub(super) fn register_process_metrics(registry: &mut Registry) -> Arc<MetricScrapeCallbacks> {
     let sources = Arc::new(MetricScrapeCallbacks::default());
     registry.register_collector(Box::new(ProcessCollector(Arc::clone(&sources))));
     sources

@@ -17,7 +17,7 @@ pub struct SealFailureLabel {
 /// Prometheus label for the type of envelope check: `verify`, or `consume` (with replay protection).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct EnvelopeCheckLabel {
-    /// Type of check: `verify`, or `consume` if the envelope's nonce was also to be recorded against replay.
+    /// Type of check: `verify`, or `consume`, which also records the envelope's nonce to prevent replay attacks.
     pub check: &'static str,
 }
 

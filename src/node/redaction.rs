@@ -9,8 +9,8 @@ use bizra_os::private_file;
 use crate::actor::run_blocking;
 use crate::node::StartError;
 
-/// Name of the file in the data directory with the secret key from which redaction placeholders are derived. Losing the file
-/// changes the placeholders, which costs one miss in each provider's prompt cache.
+/// Name of the file, in the data directory, that holds the key for deriving the placeholders that replace secrets in
+/// prompts. If the file is lost, the placeholders change, which only invalidates cloud providers' prompt caches.
 const KEY_FILE: &str = "redaction-key";
 
 pub(super) async fn build_redactor(config: &Config) -> Result<Redactor, StartError> {

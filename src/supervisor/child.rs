@@ -142,8 +142,8 @@ impl ChildSpec {
         self.history.is_up.store(false, Ordering::Release);
     }
 
-    /// Detaches the child actor from its address after its supervisor exited. If it was still running, that counts as
-    /// an external kill, not as a crash caused by a message.
+    /// Marks this child actor as down because its supervisor exited; `is_permanent` means that no restart follows. A
+    /// child that was still running is recorded as killed, so that no message is blamed for its exit.
     pub(super) fn on_supervisor_exit(&self, is_permanent: bool) {
         let last = self.last_generation();
         if self.history.is_up.swap(false, Ordering::AcqRel) {

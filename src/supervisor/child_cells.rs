@@ -7,8 +7,8 @@ use ractor::{ActorCell, ActorId};
 
 type ChildCellsByActorId = HashMap<ActorId, (usize, u64, ActorCell)>;
 
-/// Registry of the ractor `ActorCell`s (actor handles) of a supervisor's children. A child is registered from before
-/// its first supervision event until its last, so events from unregistered cells are stale.
+/// Handles (ractor `ActorCell`s) of a supervisor's current child actors. The supervisor uses them to identify the child
+/// that an event came from, and ignores events from actors that are not registered here.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ChildCellRegistry(Arc<Mutex<ChildCellsByActorId>>);
 

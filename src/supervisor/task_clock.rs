@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Counts the ticks of a periodic task. A late tick counts only once.
+/// Clock that counts the ticks of a periodic async task. Missed ticks are not made up, so timeouts measured with this
+/// clock stretch while the runtime is overloaded.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeriodicTickCounter(Arc<AtomicU64>);
 

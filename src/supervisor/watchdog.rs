@@ -17,16 +17,16 @@ use crate::supervisor::task_clock::PeriodicTickCounter;
 /// for at least a second, so it is reported within two seconds.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Number of further polls that must find the same handler running before it is reported as stuck, provided that other
-/// tasks ran meanwhile. If none did, the machine is merely overloaded.
+/// Number of consecutive watchdog polls, after the first, that must see the same message handler running before it is
+/// reported as stuck. Applies only if other async tasks ran meanwhile, which rules out an overloaded machine.
 const STUCK_POLLS: u32 = 2;
 const TICKS_MIN: u64 = 3;
 
-/// Number of further polls after which a running handler is reported as stuck even if no other task ran: it may block
-/// the only thread.
+/// Number of watchdog polls after which a still-running message handler is always reported as stuck, even if no other
+/// async task ran meanwhile: the handler may be blocking the runtime's only thread.
 const STUCK_POLLS_UNCONDITIONAL: u32 = 20;
 
-/// Capacity of the registration queue, which the watchdog thread drains twice a second.
+/// Maximum number of newly started actors queued for registration with the watchdog thread.
 const PENDING_MAX: usize = 4096;
 
 struct WatchedChild {
@@ -94,11 +94,11 @@ impl WatchedChild {
     /// Checks once whether the actor's handler is stuck. Returns false when the actor no longer exists.
     fn poll_heartbeat(&mut self) -> bool {
         let Some(heartbeat) = self.heartbeat.upgrade() else {
-            self.clear_stuck();
+            self.reset_stuck_handler_state();
             return false;
         };
         let handler =
-            heartbeat.running_handler_seq().filter(|_| !heartbeat.is_exempt_from_watchdog());
+            heartbeat.current_message_number().filter(|_| !heartbeat.is_exempt_from_watchdog());
         match (handler, &mut self.seen) {
             (Some(now), Some(seen)) if now == seen.handler => {
                 seen.polls = seen.polls.saturating_add(1);
@@ -115,17 +115,17 @@ impl WatchedChild {
                 }
             }
             (Some(handler), _) => {
-                self.clear_stuck();
+                self.reset_stuck_handler_state();
                 let since = self.clock.ticks();
                 self.seen =
                     Some(RunningMessageHandler { handler, polls: 0, since, is_reported: false });
             }
-            (None, _) => self.clear_stuck(),
+            (None, _) => self.reset_stuck_handler_state(),
         }
         true
     }
 
-    fn clear_stuck(&mut self) {
+    fn reset_stuck_handler_state(&mut self) {
         if self.seen.take().is_some_and(|seen| seen.is_reported) {
             info!(actor = self.name.as_str(), "the stuck message handler has returned");
             self.metrics.set_actor_stuck(self.name.as_str(), false);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bizra_domain::preference::{
-    ForgetScope, PAGE_MAX, PreferenceKind, PreferenceLimitError, PreferenceLimits,
-    PreferenceObservationResult, PreferenceProfile, PreferenceProfileChange, PreferenceSetting,
-    PreferenceSubjectId, PreferenceSubjectPagination, RenderedPreferences, ValidatedPreference,
+    PAGE_MAX, PreferenceKind, PreferenceLimitError, PreferenceLimits, PreferenceObservationResult,
+    PreferenceProfile, PreferenceProfileChange, PreferenceSetting, PreferenceSubjectId,
+    PreferenceSubjectPagination, PreferencesToDelete, RenderedPreferences, ValidatedPreference,
 };
 use bizra_omega::actors::preferences::{self, PreferencesActor};
 use bizra_omega::messages::addr::{Addr, CallError, Reply};
@@ -81,7 +81,7 @@ impl Node {
         self.find(name).await.entries().iter().map(|entry| entry.observations).sum()
     }
 
-    async fn forget(&self, name: &str, selection: ForgetScope) -> usize {
+    async fn forget(&self, name: &str, selection: PreferencesToDelete) -> usize {
         let ask = |reply| PreferencesMsg::Forget {
             subject: subject(name),
             selection: selection.clone(),
@@ -134,9 +134,9 @@ async fn observations_are_learned_applied_and_forgotten() {
     let listed: Vec<_> = listed.iter().map(|(name, known)| (name.as_str(), known.len())).collect();
     assert_eq!(listed, [("ann", 2), ("bob", 1)]);
 
-    assert_eq!(node.forget("ann", ForgetScope::Kind(PreferenceKind::Style)).await, 1);
+    assert_eq!(node.forget("ann", PreferencesToDelete::Kind(PreferenceKind::Style)).await, 1);
     assert_eq!(node.render("ann").await.text, None);
-    assert_eq!(node.forget("ann", ForgetScope::All).await, 1);
+    assert_eq!(node.forget("ann", PreferencesToDelete::All).await, 1);
     assert!(node.find("ann").await.is_empty());
     let metrics = node.metrics();
     for line in [

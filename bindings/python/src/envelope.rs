@@ -33,7 +33,7 @@ pub(crate) struct PCIEnvelope {
 
 impl PCIEnvelope {
     /// Wraps a signed Rust envelope for Python.
-    pub(crate) fn from_sealed(sealed: &SealedEnvelope) -> Self {
+    pub(crate) fn from_signed_envelope(sealed: &SealedEnvelope) -> Self {
         Self { fields: sealed.to_value(), json: sealed.json.to_string() }
     }
 }
@@ -60,7 +60,8 @@ impl PCIEnvelope {
         constitution: Option<&Constitution>,
     ) -> PyResult<Self> {
         let payload = py_object_to_json_bytes(payload)?;
-        let provenance = provenance.map(extract_parents).transpose()?.unwrap_or_default();
+        let provenance =
+            provenance.map(extract_parent_envelope_refs).transpose()?.unwrap_or_default();
         let constitution = constitution.map(|constitution| constitution.inner.digest());
         let ttl_s = u32::try_from(ttl).map_err(|_| {
             Error::invalid(format!("ttl must be 1 to {TTL_S_MAX} seconds, got {ttl}"))
@@ -256,7 +257,7 @@ fn sign_envelope(identity: &NodeIdentity, draft: EnvelopeDraft) -> Result<PCIEnv
     let unsigned = draft.into_unsigned_envelope(identity.verifying_key()).map_err(refused)?;
     let signed = identity.sign_with_purpose(SignaturePurpose::Envelope, unsigned.signing_bytes());
     let sealed = unsigned.attach_signature(&signed).map_err(refused)?;
-    Ok(PCIEnvelope::from_sealed(&sealed))
+    Ok(PCIEnvelope::from_signed_envelope(&sealed))
 }
 
 fn verify_envelope_bytes(
@@ -283,11 +284,11 @@ fn verify_envelope_bytes(
 }
 
 /// Converts the `provenance` argument: an iterable of envelopes or (id, content hash) pairs.
-fn extract_parents(given: &Bound<'_, PyAny>) -> PyResult<Vec<ParentEnvelopeRef>> {
-    given.try_iter()?.map(|item| extract_parent(&item?)).collect()
+fn extract_parent_envelope_refs(given: &Bound<'_, PyAny>) -> PyResult<Vec<ParentEnvelopeRef>> {
+    given.try_iter()?.map(|item| extract_parent_envelope_ref(&item?)).collect()
 }
 
-fn extract_parent(item: &Bound<'_, PyAny>) -> PyResult<ParentEnvelopeRef> {
+fn extract_parent_envelope_ref(item: &Bound<'_, PyAny>) -> PyResult<ParentEnvelopeRef> {
     let (id, content_hash) = match item.cast::<PCIEnvelope>() {
         Ok(envelope) => (envelope.get().id(), envelope.get().content_hash()),
         Err(_) => match item.extract::<(String, String)>() {

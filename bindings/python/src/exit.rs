@@ -21,8 +21,8 @@ thread_local! {
 /// Number of threads that found the interpreter still running and are about to reacquire the GIL.
 static RETURNING: AtomicUsize = AtomicUsize::new(0);
 
-/// Maximum time that interpreter shutdown waits for threads that are reacquiring the GIL. Each needs it for less than a
-/// millisecond; the timeout expires only in a forked process, which still counts its parent's threads.
+/// Maximum time that Python's shutdown waits for threads to reacquire the GIL. Normally this takes under a millisecond;
+/// the limit keeps a forked process from waiting forever for its parent's threads.
 const RETURNING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether interpreter shutdown has begun.

@@ -6,8 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Runs `work` and converts a panic to its message.
 ///
-/// `AssertUnwindSafe` holds because `work` mutates only its own state, or domain state behind a lock that is used again
-/// after a panic.
+/// `AssertUnwindSafe` is acceptable because `work` changes only its own state, or lock-protected state that remains in
+/// use after a panic.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|payload| panic_message(payload.as_ref()))
 }

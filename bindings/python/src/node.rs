@@ -67,10 +67,10 @@ pub(crate) fn register_node_bindings(module: &Bound<'_, PyModule>) -> PyResult<(
 #[pyclass(frozen, name = "NodePort", module = "bizra._native")]
 pub(crate) struct PyNodeHandle(RunningNodeHandle);
 
-/// Result of `start_node`; becomes a `NodePort` in Python.
-struct StartNodeOutput(RunningNodeHandle);
+/// Newly started node, as returned by `start_node`; converted to a node handle object for Python.
+struct StartedNodeHandle(RunningNodeHandle);
 
-impl IntoPythonResult for StartNodeOutput {
+impl IntoPythonResult for StartedNodeHandle {
     fn into_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         Ok(Py::new(py, PyNodeHandle(self.0))?.into_any())
     }
@@ -95,7 +95,7 @@ impl PyNodeHandle {
 
     #[getter]
     fn inference(&self) -> PyInferenceHandle {
-        PyInferenceHandle(self.0.clone(), inference::host_process_client_identity())
+        PyInferenceHandle(self.0.clone(), inference::localhost_client_identity())
     }
 
     #[getter]
@@ -154,7 +154,7 @@ impl PyNodeHandle {
 
     /// Stops the node. The call completes when the node has stopped.
     fn stop(&self) -> PyResult<Call> {
-        Ok(self.0.stop_with_completion_call()?)
+        Ok(self.0.stop_and_notify_when_done()?)
     }
 }
 
@@ -186,7 +186,7 @@ fn start_node(
             RunningNodeHandle::start(config, folder, http, loops.clone(), loops_thread)
         });
         let is_started = started.is_ok();
-        filler.complete(started.map(StartNodeOutput));
+        filler.complete(started.map(StartedNodeHandle));
         if !is_started {
             loops.quit();
         }

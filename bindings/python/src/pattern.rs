@@ -44,7 +44,7 @@ impl PatternMemory {
 }
 
 impl PatternMemoryState {
-    /// Marks pending changes as persisted at once, since there is no storage to write to.
+    /// Clears the pattern store's queue of unsaved changes. This store is in memory only, so nothing is written.
     fn mark_pending_writes_persisted(&mut self) {
         let (_, revision) = self.ledger.take_pending_writes();
         self.ledger.commit(revision);
@@ -185,7 +185,8 @@ impl PatternMemory {
     }
 }
 
-/// Wraps a caller's embedding. All embeddings of one dimension count as coming from the same embedder.
+/// Converts a caller's vector to a pattern embedding. The embedding model is unknown, so all vectors of the same
+/// dimension are treated as comparable.
 fn embedding_from_vector(embedding: &[f64]) -> Result<PatternEmbedding> {
     let embedder = EmbedderId { name: "caller".to_owned(), version: 1, dimension: embedding.len() };
     PatternEmbedding::new(embedder, embedding).map_err(|error| pattern_error(&error))

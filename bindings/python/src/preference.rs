@@ -3,8 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bizra_omega::domain::preference::{
-    ForgetScope, InvalidPreference, PreferenceKind, PreferenceLimitError, PreferenceLimits,
-    PreferenceProfile, PreferenceSetting, PreferenceWithConfidence, ValidatedPreference,
+    InvalidPreference, PreferenceKind, PreferenceLimitError, PreferenceLimits, PreferenceProfile,
+    PreferenceSetting, PreferenceWithConfidence, PreferencesToDelete, ValidatedPreference,
     append_preferences, render,
 };
 use pyo3::prelude::*;
@@ -121,12 +121,14 @@ impl PreferenceTracker {
     fn forget(&self, py: Python<'_>, pref_type: Option<&str>, key: Option<&str>) -> Result<usize> {
         catch_panic_without_gil(py, || {
             let selection = match (pref_type, key) {
-                (None, None) => ForgetScope::All,
+                (None, None) => PreferencesToDelete::All,
                 (None, Some(_)) => {
                     return Err(Error::invalid("the argument key requires the argument pref_type"));
                 }
-                (Some(name), None) => ForgetScope::Kind(parse_preference_kind(name)?),
-                (Some(name), key) => ForgetScope::Slot(parse_preference_type_and_key(name, key)?),
+                (Some(name), None) => PreferencesToDelete::Kind(parse_preference_kind(name)?),
+                (Some(name), key) => {
+                    PreferencesToDelete::Slot(parse_preference_type_and_key(name, key)?)
+                }
             };
             Ok(self.lock().forget(&selection))
         })

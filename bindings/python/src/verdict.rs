@@ -18,7 +18,7 @@ impl GateResult {
         Self(verdict)
     }
 
-    /// Whether this result lets the content through: the gate passed, or it only warns or counts.
+    /// Whether the content is allowed: it passed this gate (content check), or the gate is in a non-blocking mode.
     pub(crate) fn allows_content(&self) -> bool {
         self.0.passed || self.0.enforcement != Enforcement::Strict
     }

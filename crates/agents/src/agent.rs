@@ -17,8 +17,8 @@ const LOG_LINES_MAX: usize = 64;
 /// Maximum length of a log line, in bytes.
 const LINE_BYTES_MAX: usize = 512;
 
-/// Event that an agent handles in one turn (invocation). Mirrors `event` in `wit/agent.wit`; the serde form is stored
-/// and sent to members.
+/// Event delivered to a sandboxed agent, which is invoked once per event. Mirrors `event` in `wit/agent.wit`. The
+/// serialized form is stored on disk and sent to other nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AgentEvent {
     /// The first event that an agent receives, with the input text given at launch.
@@ -62,7 +62,7 @@ pub enum AgentNextAction {
     Reply(String),
     /// Sets the agent's timer to this many seconds, then waits for the next event.
     Sleep(u32),
-    /// Migrates to a member, by name or node id, or to `home`.
+    /// Migrates to another node, given by name or node id; `home` means the node that launched the agent.
     Go(String),
     /// Ends the agent with this result.
     Done(String),
@@ -105,7 +105,8 @@ pub struct Agent {
     pub hop: u32,
     /// Key-value storage that the agent keeps between invocations.
     pub storage: BTreeMap<String, String>,
-    /// Next start, timer or migration event for the agent, with its due time in Unix milliseconds.
+    /// Next scheduled event for the agent (its start, a timer or a migration's outcome), with its due time in Unix
+    /// milliseconds.
     pub pending: Option<(u64, AgentEvent)>,
     /// Queued messages and tool calls, each with a correlation id if its sender awaits a reply.
     pub inbox: VecDeque<(Option<u64>, AgentEvent)>,

@@ -24,7 +24,7 @@
 //! let changes = registry.launch(Agent::new(permit, "hello".into()), Vec::new(), now_ms)?;
 //! registry.apply_persisted_entries(changes.rows);
 //!
-//! let action = AgentRegistry::due_action(registry.find("greeter")?, now_ms);
+//! let action = AgentRegistry::next_due_step(registry.find("greeter")?, now_ms);
 //! assert_eq!(action, Some(NextAgentStep::Turn(&AgentEvent::Start("hello".into()))));
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

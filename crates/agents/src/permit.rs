@@ -182,21 +182,21 @@ impl AgentPermit {
             .ok_or_else(forged)
     }
 
-    /// Expiry of the agent under `grant`, in Unix milliseconds.
+    /// Returns the time at which the agent's lifetime, as limited by `grant`, ends, in Unix milliseconds.
     pub fn expires_ms(&self, grant: &AgentCapabilityGrant) -> u64 {
         self.issued_ms.saturating_add(grant.seconds.saturating_mul(1000))
     }
 
     /// Returns the bytes that the destination signs with [`SignaturePurpose::Agent`] to acknowledge a migration.
-    pub fn migration_receipt_bytes(&self, hop: u32) -> Vec<u8> {
+    pub fn migration_ack_signing_bytes(&self, hop: u32) -> Vec<u8> {
         let receipt = json!({ "type": "receipt", "agent": self.agent, "hop": hop });
         // Strings and a small integer always have a canonical form.
         to_canonical_bytes(&receipt).unwrap_or_default()
     }
 }
 
-/// Whether `signature` by `key` is valid for `statement`: the signed bytes of an agent's permit or migration
-/// acknowledgement. Key and signature are in hex.
+/// Verifies a signature over `statement`, the bytes of an agent's permit or of a migration acknowledgement. The public
+/// `key` and the `signature` are in hex.
 pub fn is_valid_signature(key: &str, statement: &[u8], signature: &str) -> bool {
     let verify = |key: PublicKey| {
         key.verify(SignaturePurpose::Agent, statement, &Signature::from_hex(signature)?)

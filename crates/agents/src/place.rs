@@ -1,7 +1,7 @@
 //! Sans-I/O state machine that tracks all agents on one node.
 //!
-//! A transition only returns [`AgentWritesAndReplies`]. The node persists them in one transaction, applies them, and only then acts.
-//! Transitions are therefore atomic across crashes, and [`AgentRegistry::due_action`] returns the step to resume with.
+//! A transition only returns [`AgentRegistryChanges`]. The node persists them in one transaction, applies them, and only then acts.
+//! Transitions are therefore atomic across crashes, and [`AgentRegistry::next_due_step`] returns the step to resume with.
 //!
 //! A migration ("trip") is a two-phase commit that the destination decides:
 //!
@@ -38,8 +38,8 @@ pub const HOME: &str = "home";
 /// Maximum number of distinct WebAssembly components (agent programs) on one node; all stay compiled in memory.
 pub const COMPONENTS_MAX: usize = 32;
 
-/// Grace period after an agent's permit expires in which its result may still return to the node that launched it: a
-/// laptop can be off for a week.
+/// Time after an agent's expiry during which its result can still be delivered to the node that launched it. Seven
+/// days, in milliseconds, since that node may be a laptop that is switched off.
 pub const GRACE_MS: u64 = 7 * 86_400_000;
 
 /// Tolerated clock skew between two nodes.
@@ -48,8 +48,8 @@ const SKEW_MS: u64 = 300_000;
 /// Maximum number of ended or departed agents that are still listed. The oldest are evicted first.
 const HISTORY_MAX: usize = 256;
 
-/// Maximum number of accept/refuse decisions on incoming agent migrations retained per source node; each takes about
-/// 150 bytes.
+/// Maximum number of incoming agent migrations per source node whose outcome (accepted or refused) is stored. Each
+/// entry takes about 150 bytes.
 const DECISIONS_MAX: usize = 8192;
 
 /// Maximum number of queued messages per agent.
@@ -90,7 +90,8 @@ pub enum AgentLocation {
     Here,
     /// Still on this node, but suspended for a migration.
     Leaving(AgentMigrationTarget),
-    /// A migration is in its commit phase: the destination, whose peer id this holds, may have taken the agent over.
+    /// The agent was handed to the destination node (the peer id held here), which has not yet said whether it accepted
+    /// the agent.
     InDoubt(AgentMigrationTarget, String),
     /// The agent has migrated away. Holds the destination's signed acknowledgement, which is empty if the agent was
     /// killed during the commit phase.
@@ -108,7 +109,7 @@ pub struct AgentRecord {
     pub home: Option<String>,
     /// Tools that the agent offers to models while it is on the node that launched it.
     pub tools: Vec<Tool>,
-    /// Fencing token, incremented whenever in-flight work for the agent becomes stale.
+    /// Version counter of this record. The result of work that began under an older version is discarded.
     pub version: u64,
     failures: u64,
     changed_ms: u64,
@@ -130,8 +131,8 @@ impl AgentRecord {
         self.location == AgentLocation::Here && self.agent.ending.is_none()
     }
 
-    /// Whether the record is kept only for listings: the agent ended here and its outcome is signed, or it came from
-    /// another node and has left again.
+    /// Whether this node is done with the agent: the agent ended here and its result is signed, or it was visiting from
+    /// another node and has left. Such a record is kept only for listings.
     pub fn is_finished_or_departed(&self) -> bool {
         match self.location {
             AgentLocation::Here => {
@@ -142,7 +143,7 @@ impl AgentRecord {
         }
     }
 
-    fn retention_end_ms(&self) -> u64 {
+    fn result_delivery_deadline_ms(&self) -> u64 {
         let permit = &self.agent.permit;
         permit.expires_ms(&permit.grant).saturating_add(GRACE_MS)
     }
@@ -183,7 +184,7 @@ impl AgentRecord {
     }
 }
 
-/// Whether the agent is within the limits that honest nodes enforce. An arriving agent is untrusted input.
+/// Whether an agent's state respects the size limits. Used on agents that arrive from other nodes, which are untrusted.
 fn is_agent_state_within_limits(agent: &Agent) -> bool {
     let Agent { permit, pending, inbox, log, proofs, ending, .. } = agent;
     let fits = |event: &AgentEvent| match event {
@@ -220,25 +221,25 @@ fn check_event_text_size(bytes: usize) -> Result<(), AgentError> {
 pub enum PersistedAgentEntry {
     /// An agent record, keyed by agent id.
     Agent(Box<AgentRecord>),
-    /// Whether this node accepted an incoming agent migration, and until when the decision is retained, in Unix
-    /// milliseconds. Keyed by source node, agent id and migration attempt.
+    /// Outcome of an agent's migration to this node: whether it was accepted, and the entry's expiry in Unix
+    /// milliseconds. Keyed by source node, agent id and attempt number.
     Decision(bool, u64),
 }
 
 /// An agent's optional reply, or the error of the invocation that handled the message.
 pub type AgentReply = Result<Option<String>, String>;
 
-/// Output of an agent state transition: rows to persist and replies to send.
+/// Changes that an operation on an agent produces: database rows to write, and replies to send to waiting callers.
 #[derive(Clone, Debug, Default)]
 #[must_use]
-pub struct AgentWritesAndReplies {
+pub struct AgentRegistryChanges {
     /// Rows to write; `None` deletes the row.
     pub rows: BTreeMap<String, Option<PersistedAgentEntry>>,
     /// Replies for waiting senders, by correlation id.
     pub replies: Vec<(u64, AgentReply)>,
 }
 
-impl AgentWritesAndReplies {
+impl AgentRegistryChanges {
     fn put_record(&mut self, record: AgentRecord) {
         self.rows
             .insert(record.id().to_owned(), Some(PersistedAgentEntry::Agent(Box::new(record))));
@@ -268,7 +269,7 @@ impl AgentWritesAndReplies {
 pub enum NextAgentStep<'a> {
     /// Invoke the agent with this event, then call [`AgentRegistry::record_invocation_result`].
     Turn(&'a AgentEvent),
-    /// Sign the agent's final outcome, then call [`AgentRegistry::record_outcome_envelope`].
+    /// Sign the agent's final outcome, then call [`AgentRegistry::store_signed_agent_result`].
     Seal(&'a AgentExitResult),
     /// Offer the agent to the destination, then [`AgentRegistry::enter_migration_commit_phase`] or [`AgentRegistry::abort_migration`].
     Offer(&'a AgentMigrationTarget),
@@ -320,7 +321,7 @@ impl AgentRegistry {
     /// Digests of the WebAssembly components that agents still need once `changes` are applied.
     pub fn wasm_digests_in_use<'a>(
         &'a self,
-        changes: &'a AgentWritesAndReplies,
+        changes: &'a AgentRegistryChanges,
     ) -> BTreeSet<&'a str> {
         let kept = self.records().map(Arc::as_ref).filter(|it| !changes.rows.contains_key(it.id()));
         let changed = changes.rows.values().filter_map(|row| match row {
@@ -359,7 +360,7 @@ impl AgentRegistry {
     }
 
     /// Returns the action that is due for an agent, if any.
-    pub fn due_action(record: &AgentRecord, now_ms: u64) -> Option<NextAgentStep<'_>> {
+    pub fn next_due_step(record: &AgentRecord, now_ms: u64) -> Option<NextAgentStep<'_>> {
         let agent = &record.agent;
         match (&record.location, &agent.ending, &agent.pending) {
             (AgentLocation::Away(..), ..) => None,
@@ -390,12 +391,12 @@ impl AgentRegistry {
         snapshot: &AgentRecord,
         now_ms: u64,
         change: impl FnOnce(&mut AgentRecord),
-    ) -> AgentWritesAndReplies {
+    ) -> AgentRegistryChanges {
         self.current_record_if_unchanged(snapshot).map_or_else(
-            AgentWritesAndReplies::default,
+            AgentRegistryChanges::default,
             |mut record| {
                 change(&mut record);
-                AgentWritesAndReplies::default().put_updated_agent_record(record, now_ms)
+                AgentRegistryChanges::default().put_updated_agent_record(record, now_ms)
             },
         )
     }
@@ -432,7 +433,7 @@ impl AgentRegistry {
         agent: Agent,
         tools: Vec<Tool>,
         now_ms: u64,
-    ) -> Result<AgentWritesAndReplies, AgentError> {
+    ) -> Result<AgentRegistryChanges, AgentError> {
         check_event_text_size(agent.pending.as_ref().map_or(0, |(_, event)| event.text_bytes()))?;
         check_event_text_size(serde_json::json!(tools).to_string().len())?;
         tools.iter().try_for_each(|tool| validate_agent_or_tool_name(&tool.name))?;
@@ -450,7 +451,7 @@ impl AgentRegistry {
         }
         let record = AgentRecord { tools, ..AgentRecord::new(agent, None) };
         self.check_live_agent_limit(&record)?;
-        Ok(AgentWritesAndReplies::default().put_updated_agent_record(record, now_ms))
+        Ok(AgentRegistryChanges::default().put_updated_agent_record(record, now_ms))
     }
 
     /// Enqueues a message or a tool call. `number` is the correlation id of the reply.
@@ -462,9 +463,9 @@ impl AgentRegistry {
         to: &str,
         number: u64,
         event: AgentEvent,
-    ) -> Result<AgentWritesAndReplies, AgentError> {
+    ) -> Result<AgentRegistryChanges, AgentError> {
         let (mut record, mut changes) =
-            (AgentRecord::clone(self.find(to)?), AgentWritesAndReplies::default());
+            (AgentRecord::clone(self.find(to)?), AgentRegistryChanges::default());
         record.enqueue_event(Some(number), event)?;
         changes.put_record(record);
         Ok(changes)
@@ -475,7 +476,7 @@ impl AgentRegistry {
         &self,
         sender: &str,
         outbox: Vec<(String, String)>,
-    ) -> Result<AgentWritesAndReplies, AgentError> {
+    ) -> Result<AgentRegistryChanges, AgentError> {
         let mut receivers = BTreeMap::new();
         for (to, text) in outbox {
             let found = self.find(&to)?;
@@ -490,7 +491,7 @@ impl AgentRegistry {
                 AgentEvent::Message(InboxMessage { sender: sender.to_owned(), text }),
             )?;
         }
-        let mut changes = AgentWritesAndReplies::default();
+        let mut changes = AgentRegistryChanges::default();
         receivers.into_values().for_each(|record| changes.put_record(record));
         Ok(changes)
     }
@@ -503,8 +504,8 @@ impl AgentRegistry {
         event: &AgentEvent,
         (effects, next): (AgentInvocationEffects, Result<AgentNextAction, AgentInvocationError>),
         now_ms: u64,
-    ) -> AgentWritesAndReplies {
-        let mut changes = AgentWritesAndReplies::default();
+    ) -> AgentRegistryChanges {
+        let mut changes = AgentRegistryChanges::default();
         let Some(mut record) = self.current_record_if_unchanged(invoked_record) else {
             return changes;
         };
@@ -593,7 +594,7 @@ impl AgentRegistry {
     ///
     /// # Errors
     /// When the agent is unknown, or was launched on another node and has left this one.
-    pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentWritesAndReplies, AgentError> {
+    pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentRegistryChanges, AgentError> {
         let seen = self.find(name)?;
         let reason = match &seen.location {
             // An in-doubt visitor would hold its slot for as long as the other node is unresponsive.
@@ -604,7 +605,7 @@ impl AgentRegistry {
             AgentLocation::Leaving(_) if seen.agent.ending.is_some() => {
                 return Ok(self.abort_migration(seen, "it was killed", now_ms));
             }
-            _ if seen.agent.ending.is_some() => return Ok(AgentWritesAndReplies::default()),
+            _ if seen.agent.ending.is_some() => return Ok(AgentRegistryChanges::default()),
             AgentLocation::Here | AgentLocation::Leaving(_) => "it was killed".to_owned(),
             AgentLocation::InDoubt(AgentMigrationTarget { to, .. }, _)
             | AgentLocation::Away(AgentMigrationTarget { to, .. }, _) => {
@@ -624,12 +625,12 @@ impl AgentRegistry {
 
     /// Stores the signed envelope with an agent's result. For an agent launched on another node, the result is then
     /// sent to that node.
-    pub fn record_outcome_envelope(
+    pub fn store_signed_agent_result(
         &self,
         snapshot: &AgentRecord,
         envelope: Value,
         now_ms: u64,
-    ) -> AgentWritesAndReplies {
+    ) -> AgentRegistryChanges {
         self.update_unless_stale(snapshot, now_ms, |record| {
             if let Some(ending) = &mut record.agent.ending {
                 ending.envelope = Some(envelope);
@@ -637,17 +638,17 @@ impl AgentRegistry {
             if record.home.is_some() {
                 record.begin_outbound_migration(AgentMigrationTarget {
                     to: HOME.to_owned(),
-                    expires_ms: record.retention_end_ms(),
+                    expires_ms: record.result_delivery_deadline_ms(),
                 });
             }
         })
     }
 
     /// Terminates expired agents, and deletes old agent records and migration decisions.
-    pub fn sweep_expired(&self, now_ms: u64) -> AgentWritesAndReplies {
-        let mut changes = AgentWritesAndReplies::default();
+    pub fn sweep_expired(&self, now_ms: u64) -> AgentRegistryChanges {
+        let mut changes = AgentRegistryChanges::default();
         for record in self.live_records() {
-            let is_lost = now_ms >= record.retention_end_ms();
+            let is_lost = now_ms >= record.result_delivery_deadline_ms();
             let reason = if record.is_active()
                 && now_ms >= record.agent.permit.expires_ms(&self.effective_grant(record))
             {
@@ -681,7 +682,7 @@ impl AgentRegistry {
         expected_record: &AgentRecord,
         reason: &str,
         now_ms: u64,
-    ) -> AgentWritesAndReplies {
+    ) -> AgentRegistryChanges {
         self.update_unless_stale(expected_record, now_ms, |record| {
             if matches!(record.location, AgentLocation::Leaving(_)) {
                 record.agent.log.push(&format!("the trip failed: {reason}"));
@@ -691,8 +692,8 @@ impl AgentRegistry {
         })
     }
 
-    /// Source side of a migration: enters the commit phase, in which `peer` decides whether it takes the agent. The
-    /// commit message may be sent only after this.
+    /// Records that an agent leaving this node is being handed over to the destination `peer`, which now decides
+    /// whether to accept it. Call this before sending the commit message to `peer`.
     ///
     /// # Errors
     /// When the agent is no longer leaving.
@@ -700,7 +701,7 @@ impl AgentRegistry {
         &self,
         snapshot: &AgentRecord,
         peer: &str,
-    ) -> Result<AgentWritesAndReplies, AgentError> {
+    ) -> Result<AgentRegistryChanges, AgentError> {
         let over = || {
             AgentError::Conflict(
                 "cannot commit the agent's migration: it is no longer in progress".to_owned(),
@@ -708,7 +709,7 @@ impl AgentRegistry {
         };
         let (mut record, mut changes) = (
             self.current_record_if_unchanged(snapshot).ok_or_else(over)?,
-            AgentWritesAndReplies::default(),
+            AgentRegistryChanges::default(),
         );
         let AgentLocation::Leaving(ticket) = record.location else { return Err(over()) };
         record.location = AgentLocation::InDoubt(ticket, peer.to_owned());
@@ -716,14 +717,14 @@ impl AgentRegistry {
         Ok(changes)
     }
 
-    /// Source side of a migration: applies the destination's decision. Without a `receipt` (its signed
-    /// acknowledgement), the migration is retried.
+    /// Records whether the destination node accepted an agent that is leaving this node. `receipt` is the destination's
+    /// signed acknowledgement; `None` means that it refused, and the migration is retried.
     pub fn apply_migration_decision(
         &self,
         snapshot: &AgentRecord,
         receipt: Option<String>,
         now_ms: u64,
-    ) -> AgentWritesAndReplies {
+    ) -> AgentRegistryChanges {
         self.update_unless_stale(snapshot, now_ms, |record| {
             match (record.location.clone(), receipt) {
                 (AgentLocation::InDoubt(ticket, _), Some(receipt)) => {
@@ -808,8 +809,8 @@ impl AgentRegistry {
         Ok(record)
     }
 
-    /// Destination side of a migration: accepts or refuses attempt `hop` from the peer `source`, irrevocably and
-    /// idempotently.
+    /// Decides whether to accept an agent that is migrating here from the peer `source`. The decision is final:
+    /// repeating the call with the same attempt number `hop` returns the same result.
     ///
     /// The agent is accepted if `validated_record` is given, which [`AgentRegistry::validate_incoming_agent`] must just
     /// have returned.
@@ -823,9 +824,9 @@ impl AgentRegistry {
         hop: u32,
         validated_record: Option<AgentRecord>,
         now_ms: u64,
-    ) -> Result<(bool, AgentWritesAndReplies), AgentError> {
+    ) -> Result<(bool, AgentRegistryChanges), AgentError> {
         let (key, mut changes) =
-            (format!("{source}/{:.32}/{hop}", permit.agent), AgentWritesAndReplies::default());
+            (format!("{source}/{:.32}/{hop}", permit.agent), AgentRegistryChanges::default());
         if let Some((is_taken, _)) = self.decisions.get(&key) {
             return Ok((*is_taken, changes));
         }
@@ -842,8 +843,8 @@ impl AgentRegistry {
         Ok((is_taken, changes))
     }
 
-    /// Checks that there is room to record another decision on an agent migration from `source`. The limit is per
-    /// source, so one member cannot starve others.
+    /// Checks that the peer `source` has not reached its limit of recent agent migrations to this node. The limit is
+    /// per peer, so that one peer cannot starve the others.
     ///
     /// # Errors
     /// When the limit on retained decisions for `source` is reached.

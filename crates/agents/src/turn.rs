@@ -13,7 +13,7 @@ use crate::permit::{AgentCapabilityGrant, AgentUsage};
 /// Maximum size of an agent's WebAssembly component, in bytes. One with a Python interpreter has about 20 MiB.
 pub const CODE_BYTES_MAX: usize = 32 << 20;
 
-/// Input of a turn: one invocation of a sandboxed agent to handle one event.
+/// Input for one invocation of a sandboxed agent: the event to handle, and the agent's state and limits.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct AgentInvocationInput {
     /// State of the agent before this invocation; see [`AgentInvocationEffects::unchanged`].
@@ -75,7 +75,7 @@ pub enum AgentInvocationError {
     Failed(String),
 }
 
-/// Side effects of a turn (one agent invocation). Usage and log apply even if the turn fails.
+/// Side effects of one invocation of a sandboxed agent. Resource usage and log lines are kept even if it fails.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct AgentInvocationEffects {
     /// The agent's cumulative resource usage, including this invocation.

@@ -86,7 +86,7 @@ impl AnthropicServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<AnthropicStream, ServerError> {
-        let mut post = upstream::build_post_recording_body_hash(
+        let mut post = upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}messages", self.url),
             &request_body(model, request),

@@ -11,8 +11,10 @@ use serde_json::{Map, Value};
 use crate::openai::OpenAiStream;
 use crate::upstream::request_json;
 
-/// Asks the decision model (classifier) `model` for answer probabilities. Posts `questions`, a JSON object with `state`
-/// and `questions`, to `path` under `url`. The text of the returned stream is the response's `answers` object as JSON.
+/// Sends a classification request to `model` and returns the probability of each possible answer.
+///
+/// `questions` is a JSON object with `state` (the input to classify) and `questions`; it is posted to `path` under
+/// `url`. The text of the returned stream is the response's `answers` object as JSON.
 ///
 /// # Errors
 /// If the server is unreachable, rejects the request, does not respond within `timeout`, or sends no `answers` object.

@@ -164,8 +164,8 @@ impl ModelServer {
         }
     }
 
-    /// Whether the server can continue the partial answer `prefix` to `request`. Many servers start a new answer
-    /// instead of continuing an assistant prefill.
+    /// Whether the server can resume an interrupted answer to `request` from its already generated part, `prefix`. Many
+    /// servers cannot, and start a new answer instead.
     pub fn can_prefill(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool {
         let continues_chat = match self {
             // Ollama's templates close the reasoning block of the last message.

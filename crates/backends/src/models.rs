@@ -183,7 +183,8 @@ impl ModelStore {
             .with_external_caches(ExternalModelCaches::for_current_user())
     }
 
-    /// Makes the model store list, and install by linking, the models in other applications' `caches`.
+    /// Adds the model caches of other applications, such as Ollama. The store then lists their models, and installs
+    /// them by linking instead of downloading.
     #[must_use]
     pub fn with_external_caches(self, caches: ExternalModelCaches) -> Self {
         Self { caches: Arc::new(caches), ..self }
@@ -400,8 +401,8 @@ impl ModelStore {
     }
 }
 
-/// Returns the file names of the symlinks in a multi-file model's snapshot directory, in the order of its files. Empty
-/// for a single-file model.
+/// Returns the file names under which an engine loads a multi-file model's GGUF shards and vision projector, in that
+/// order. The store creates symlinks with these names. Empty for a single-file model.
 fn snapshot_symlink_names(record: &ModelRecord) -> Vec<String> {
     let mut names: Vec<String> = match (record.shards.len(), record.projector) {
         (0, None) => return Vec::new(),

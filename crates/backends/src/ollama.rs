@@ -221,7 +221,7 @@ impl OllamaServer {
         let mut wanted =
             ModelContextSizes::required_tokens(prompt_tokens, request.max_tokens).max(asked);
         loop {
-            if self.contexts.needs_refresh(model, wanted) {
+            if self.contexts.should_query_loaded_size(model, wanted) {
                 let running = self.loaded_models().await.into_iter().find(|tag| tag.name == model);
                 self.contexts.record_reported_sizes(
                     model,
@@ -361,7 +361,7 @@ impl OllamaServer {
         body: &serde_json::Value,
     ) -> Result<Response, ServerError> {
         let wait = self.timeouts.first_token;
-        let send = crate::upstream::build_post_recording_body_hash(
+        let send = crate::upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}api/{endpoint}", self.url),
             body,

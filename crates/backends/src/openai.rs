@@ -48,7 +48,7 @@ pub struct OpenAiServer {
     client: Client,
     timeouts: ServerTimeouts,
     capabilities: Arc<DetectedCapabilities>,
-    /// Whether requests to llama.cpp disable all samplers that the request does not set.
+    /// Whether to override llama.cpp's default samplers, so that sampling depends only on the request's parameters.
     pins_samplers: bool,
 }
 
@@ -59,8 +59,8 @@ struct DetectedCapabilities {
     supports_stream_usage: AtomicBool,
     /// Whether the server is llama.cpp.
     is_llama_cpp: AtomicBool,
-    /// For each model whose chat template restricts the order of roles, the index of the first message layout in
-    /// [`role_order_variants`] that the server accepted.
+    /// Cache of the message layout that the server accepts, by model name, as an index into [`role_order_variants`].
+    /// Needed for chat templates that require user and assistant messages to alternate.
     arrangement: Mutex<HashMap<String, usize>>,
 }
 
@@ -192,8 +192,8 @@ impl OpenAiServer {
         }
     }
 
-    /// Sets `messages` in `body` so that llama.cpp's chat template drops none of them. Tries the original conversation
-    /// first, then variants with merged messages.
+    /// Merges the messages in `body` if the model's chat template in llama.cpp would otherwise drop some of them.
+    /// Applies only to conversations whose user and assistant roles do not alternate.
     pub(crate) async fn fit_messages_to_chat_template(
         &self,
         request: &InferenceRequest,
@@ -224,9 +224,10 @@ impl OpenAiServer {
         Ok(())
     }
 
-    /// Sends the conversation in successive layouts (original, then with messages merged) until the server accepts one.
-    /// Servers other than llama.cpp do not expose their chat template, and report a template error as 400 or 500. Fails
-    /// with the first error.
+    /// Sends a chat request, and retries with merged messages if the server rejects the order of roles. Returns the
+    /// first error if every attempt fails.
+    ///
+    /// Servers other than llama.cpp do not expose their chat template, and report a template error as 400 or 500.
     async fn send_with_role_order_fallback(
         &self,
         model: &str,
@@ -451,7 +452,7 @@ impl OpenAiServer {
     ) -> Result<Response, ServerError> {
         let wait =
             if streaming.streams { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
-        let send = upstream::build_post_recording_body_hash(
+        let send = upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}{}", self.url, endpoint_path(kind)),
             body,

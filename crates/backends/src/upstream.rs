@@ -221,7 +221,7 @@ pub(super) async fn request_json(
     request_timeout: Duration,
 ) -> Result<Value, ServerError> {
     let request = match body {
-        Some(body) => build_post_recording_body_hash(client, url, body),
+        Some(body) => json_post_with_hash_capture(client, url, body),
         None => client.get(url),
     };
     let work = async {
@@ -296,7 +296,7 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
 
 /// Builds a POST request with `body` as JSON. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
 /// hash the exact bytes sent.
-pub(super) fn build_post_recording_body_hash(
+pub(super) fn json_post_with_hash_capture(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: &impl serde::Serialize,

@@ -244,9 +244,9 @@ pub(super) enum EnvelopeCommand {
         file: PathBuf,
     },
     /// Regenerate a signed answer on this machine; exit code 1 if the text differs, 4 if it cannot be checked
-    Replay(ReplayArgs),
+    Replay(AnswerVerificationArgs),
     /// Check that the named model generated a signed answer; exit code 1 if not, 4 if it cannot be checked
-    Check(ReplayArgs),
+    Check(AnswerVerificationArgs),
     /// Look up when the node issued an envelope, and under which gate policy (constitution); exit code 1 if it did not
     Find {
         /// Envelope id: pci_ followed by 32 hex digits
@@ -314,7 +314,7 @@ pub(super) struct EnvelopeExportArgs {
 
 // Arguments of `envelope replay` and `envelope check`: a signed answer and its original request.
 #[derive(Debug, Args)]
-pub(super) struct ReplayArgs {
+pub(super) struct AnswerVerificationArgs {
     /// File with a bundle, or with a response that contains an envelope; - reads standard input
     pub(super) file: PathBuf,
     /// Model that generated the answer: a GGUF file or the name of an installed model [default: the installed model

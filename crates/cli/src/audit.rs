@@ -15,7 +15,7 @@ use bizra_terminal::printable;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// Files of one audit log, oldest first, with the anchor file's record of where the log starts and ends.
+/// Paths of an audit log's files, oldest first, and the log's expected start and end for detecting truncation.
 #[derive(Debug)]
 struct AuditFiles {
     paths: Vec<PathBuf>,
@@ -94,14 +94,14 @@ pub(super) fn print_last_records(
         }
     }
     if let (Some(broken), false) = (&found.broken, is_json) {
-        writeln!(out, "{}", format_broken_chain_line(broken))?;
+        writeln!(out, "{}", format_hash_chain_error(broken))?;
     }
     Ok(u8::from(found.broken.is_some()))
 }
 
 impl AuditFiles {
     fn from_directory(dir: &Path) -> Result<Self, CliError> {
-        let anchor = read_anchor(&dir.join(ANCHOR_NAME))?;
+        let anchor = read_expected_log_bounds(&dir.join(ANCHOR_NAME))?;
         let first_kept = anchor.map_or(0, |anchor| anchor.first.seq);
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(|error| file_read_error(dir, &error))? {
@@ -128,7 +128,7 @@ impl AuditFiles {
     fn from_single_file(path: &Path) -> Result<Self, CliError> {
         let mut anchor = None;
         if path.file_name().is_some_and(|name| name == FILE_NAME) {
-            anchor = read_anchor(&path.with_file_name(ANCHOR_NAME))?;
+            anchor = read_expected_log_bounds(&path.with_file_name(ANCHOR_NAME))?;
         }
         Ok(Self { paths: vec![path.to_owned()], anchor })
     }
@@ -140,7 +140,7 @@ impl AuditFiles {
             (Some(anchor), paths) if paths.len() > 1 || anchor.first == AuditChainHead::START => {
                 anchor.first
             }
-            (_, paths) => chain_head_before_file(paths.first().map(PathBuf::as_path))?,
+            (_, paths) => read_hash_chain_start(paths.first().map(PathBuf::as_path))?,
         };
         found.first_seq = head.seq + 1;
         for (at, path) in self.paths.iter().enumerate() {
@@ -213,7 +213,7 @@ impl AuditReport {
     fn to_text(&self, is_anchored: bool) -> String {
         let head = self.head.unwrap_or(AuditChainHead::START);
         let mut text = match (&self.broken, self.records) {
-            (Some(broken), _) => format!("{}\n", format_broken_chain_line(broken)),
+            (Some(broken), _) => format!("{}\n", format_hash_chain_error(broken)),
             (None, 0) => "valid: no records\n".to_owned(),
             (None, _) => format!(
                 "valid: records {} to {}, last hash {}\n",
@@ -235,7 +235,7 @@ impl AuditReport {
     }
 }
 
-fn format_broken_chain_line((file, line, problem): &(PathBuf, u64, String)) -> String {
+fn format_hash_chain_error((file, line, problem): &(PathBuf, u64, String)) -> String {
     printable::escape_line(&format!("broken: {}:{line}: {problem}", file.display()))
 }
 
@@ -251,9 +251,9 @@ fn format_time(at_ms: i64) -> String {
     Timestamp::from_millisecond(at_ms).map_or_else(|_| at_ms.to_string(), |at| at.to_string())
 }
 
-/// Reads the sequence number and hash that an audit file's first record claims for its predecessor. Used to verify a
-/// file whose starting point is otherwise unknown.
-fn chain_head_before_file(path: Option<&Path>) -> Result<AuditChainHead, CliError> {
+/// Returns the starting point for verifying an audit file's hash chain: the previous sequence number and hash, as
+/// stated in the file's first record.
+fn read_hash_chain_start(path: Option<&Path>) -> Result<AuditChainHead, CliError> {
     use std::io::{BufRead, Read};
     let Some(path) = path else { return Ok(AuditChainHead::START) };
     let file = File::open(path).map_err(|error| file_read_error(path, &error))?;
@@ -265,7 +265,7 @@ fn chain_head_before_file(path: Option<&Path>) -> Result<AuditChainHead, CliErro
     Ok(first.and_then(Result::ok).map_or(AuditChainHead::START, |record| record.previous_head()))
 }
 
-fn read_anchor(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
+fn read_expected_log_bounds(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(AuditChainBounds::from_bytes(&bytes)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

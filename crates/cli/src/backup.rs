@@ -219,7 +219,8 @@ fn copy_file(from: &Path, to: &Path, name: &str) -> Result<(), CliError> {
     copy().map_err(|error| CliError::Usage(format!("{}: {error}", from.join(name).display())))
 }
 
-/// Restores a backup and, with `--accept`, confirms that the copy replaces the original node.
+/// Runs `bizra restore`: restores a backup into the data directory. With `--accept`, also records that the original
+/// node has stopped, so that the restored node may vote in consensus.
 pub(super) async fn restore(
     args: &RestoreArgs,
     target: &NodeConnectionOptions,
@@ -240,7 +241,7 @@ pub(super) async fn restore(
         store.acknowledge_restored_copy().await?;
     }
     let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
-    let budgets = store.load_api_key_budgets(clock::now_ms())?;
+    let budgets = store.load_api_key_registry(clock::now_ms())?;
     let suspended: Vec<_> =
         budgets.keys().filter(|key| key.is_suspended).map(|key| &key.name).collect();
     if !suspended.is_empty() && !say.is_json {

@@ -129,12 +129,13 @@ pub(super) async fn run_genesis(
         }
         Some(GenesisCommand::Verify { file }) => {
             let document = read_json(&file)?;
-            let verdict =
-                match deserialize_json_value(document.clone()).and_then(|it| genesis_state(&it)) {
-                    Ok(state) => json!({ "valid": true, "federation": state.federation }),
-                    Err(reason) => json!({ "valid": false, "reason": reason }),
-                };
-            return output.print_with_exit_code_from_field(&verdict, "valid", |it| {
+            let verdict = match deserialize_json_value(document.clone())
+                .and_then(|it| chain_state_from_genesis(&it))
+            {
+                Ok(state) => json!({ "valid": true, "federation": state.federation }),
+                Err(reason) => json!({ "valid": false, "reason": reason }),
+            };
+            return output.print_pass_fail_result(&verdict, "valid", |it| {
                 format_genesis(&document) + &show::format_key_value_lines(it)
             });
         }
@@ -220,7 +221,7 @@ fn format_genesis(document: &Value) -> String {
     show::format_table(&rows) + "\n"
 }
 
-pub(super) async fn run_vote(
+pub(super) async fn run_vote_command(
     command: Option<VoteCommand>,
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
@@ -297,7 +298,7 @@ pub(super) async fn run_block_command(
         }),
         Err(reason) => json!({ "valid": false, "reason": reason }),
     };
-    output.print_with_exit_code_from_field(&verdict, "valid", show::format_key_value_lines)
+    output.print_pass_fail_result(&verdict, "valid", show::format_key_value_lines)
 }
 
 async fn export_chain(
@@ -345,7 +346,7 @@ pub(super) fn verify_chain(
         let checked = match &mut state {
             None => value
                 .and_then(deserialize_json_value)
-                .and_then(|it| genesis_state(&it))
+                .and_then(|it| chain_state_from_genesis(&it))
                 .map(|it| state = Some(it)),
             Some(state) => value
                 .and_then(deserialize_json_value)
@@ -371,7 +372,7 @@ async fn require_genesis(client: &NodeClient) -> Result<Value, CliError> {
     }
 }
 
-fn genesis_state(genesis: &SignedGenesis) -> Result<BlockchainState, String> {
+fn chain_state_from_genesis(genesis: &SignedGenesis) -> Result<BlockchainState, String> {
     BlockchainState::from_genesis(genesis).map_err(|error| error.to_string())
 }
 

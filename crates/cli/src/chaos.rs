@@ -76,7 +76,7 @@ pub(crate) async fn run_chaos_test(
         probes.spawn(probe_endpoint(name, path, body, client.clone(), ended.clone()));
     }
 
-    let streams = tokio::spawn(probe_streams(client.clone(), ended.clone()));
+    let streams = tokio::spawn(probe_streaming_endpoint(client.clone(), ended.clone()));
 
     let started = Instant::now();
     let outcome = inject_faults(plan, &actors, client).await;
@@ -192,7 +192,7 @@ async fn probe_endpoint(
 }
 
 /// Requests streamed answers back to back until `cancel` is cancelled.
-async fn probe_streams(
+async fn probe_streaming_endpoint(
     client: NodeClient,
     cancel: CancellationToken,
 ) -> (EndpointProbeStats, InterruptedStreamCounts) {
@@ -200,7 +200,7 @@ async fn probe_streams(
         (EndpointProbeStats::new("inference/stream"), InterruptedStreamCounts::default());
     while !cancel.is_cancelled() {
         let (asked, mut text) = (Instant::now(), String::new());
-        let failure = match stream_probe_answer(&client, &mut text).await {
+        let failure = match stream_test_prompt_answer(&client, &mut text).await {
             Ok(answer) if answer["envelope"]["payload"]["text"] != text => {
                 Some("wrong text".to_owned())
             }
@@ -220,7 +220,10 @@ async fn probe_streams(
 }
 
 /// Sends a test prompt and streams the answer into `text`. Returns the final response, or the error code.
-async fn stream_probe_answer(client: &NodeClient, text: &mut String) -> Result<Value, String> {
+async fn stream_test_prompt_answer(
+    client: &NodeClient,
+    text: &mut String,
+) -> Result<Value, String> {
     let body =
         json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
     let keep = |piece: &str| {
@@ -276,8 +279,8 @@ async fn inject_faults(
     Ok(faults)
 }
 
-/// Injects one fault into an actor. Returns the incarnation (start count) that was hit, or `None` if the actor was not
-/// running or was busy.
+/// Injects one fault into an actor. Returns the actor's start count at that moment, so that a restart can be detected,
+/// or `None` if the actor was busy or not running.
 async fn inject_actor_fault(
     client: &NodeClient,
     name: &str,

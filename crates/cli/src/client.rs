@@ -342,10 +342,11 @@ impl NodeClient {
         })
     }
 
-    /// Returns the credential to give to another program for inference, or `"none"`.
+    /// Returns the bearer credential that a launched program, such as a coding agent, should use for inference
+    /// requests.
     ///
-    /// An API key is always passed on, so that usage is charged to it. The API token grants more than inference, so it
-    /// is passed on only if the node requires authentication.
+    /// If this client has an API key, returns that key, so that usage is charged to it. The more privileged API token
+    /// is returned only if the node requires authentication. Otherwise returns the placeholder `"none"`.
     pub(super) async fn inference_credential(&self) -> &str {
         if let Some(key) = self.token.as_deref().filter(|it| it.starts_with(KEY_PREFIX)) {
             return key;

@@ -77,7 +77,7 @@ async fn dispatch(
             )
         }
         Command::Keys { command } => {
-            ledger::run_keys(
+            ledger::run_api_keys_command(
                 command.unwrap_or(ledger::KeysCommand::List),
                 &target.client()?,
                 output,
@@ -117,7 +117,9 @@ async fn dispatch(
         Command::Patterns(command) => patterns::run(command, &target.client()?, output).await,
         Command::Federation(command) => federation::run(command, target, output).await,
         Command::Genesis { command } => chain::run_genesis(command, target, output).await,
-        Command::Vote { command } => chain::run_vote(command, &target.client()?, output).await,
+        Command::Vote { command } => {
+            chain::run_vote_command(command, &target.client()?, output).await
+        }
         Command::Block(command) => chain::run_block_command(command, target, output).await,
         Command::Invite(args) => federation::invite(args, &target.client()?, output).await,
         Command::Join { invitation } => {
@@ -149,7 +151,7 @@ async fn dispatch(
         Command::Preferences(command) => {
             preferences::run_preferences_command(command, target, output).await
         }
-        Command::Chaos(args) => run_chaos(args, target, output).await,
+        Command::Chaos(args) => run_chaos_command(args, target, output).await,
         Command::Backup(args) => backup::backup(&args, target, output),
         Command::Restore(args) => backup::restore(&args, target, output).await,
         Command::Doctor(args) => doctor::run(&args, target, output).await,
@@ -183,7 +185,7 @@ impl CommandOutputStreams<'_> {
     }
 
     /// Prints a JSON result and returns exit code 0 if its boolean field `key` is `true`, otherwise 1.
-    pub(super) fn print_with_exit_code_from_field(
+    pub(super) fn print_pass_fail_result(
         &mut self,
         answer: &Value,
         key: &str,
@@ -224,10 +226,10 @@ async fn run_envelope_command(
             Ok(envelope::inspect(&mut *open_input(&file)?, output.out, output.is_json)?)
         }
         EnvelopeCommand::Replay(args) => {
-            replay::run(args, replay::AnswerTestMethod::Regenerate, target, output).await
+            replay::run(args, replay::ProvenanceCheckMethod::Regenerate, target, output).await
         }
         EnvelopeCommand::Check(args) => {
-            replay::run(args, replay::AnswerTestMethod::Check, target, output).await
+            replay::run(args, replay::ProvenanceCheckMethod::Check, target, output).await
         }
         EnvelopeCommand::Find { id } => {
             let found = target.client()?.get(&["pci", "envelope", &id]).await?;
@@ -338,7 +340,7 @@ async fn run_gates(
         ("sources", (!sources.is_empty()).then(|| json!(sources))),
     ]);
     let checked = target.client()?.post(&["pci", "gates", "check"], &body).await?;
-    say.print_with_exit_code_from_field(&checked, "passed", show::format_gate_results)
+    say.print_pass_fail_result(&checked, "passed", show::format_gate_results)
 }
 
 /// Prints `text` with secrets replaced by placeholders. The placeholders differ from those of a running node, which
@@ -370,7 +372,7 @@ fn print_with_secrets_redacted(
     Ok(0)
 }
 
-async fn run_chaos(
+async fn run_chaos_command(
     args: ChaosArgs,
     target: &NodeConnectionOptions,
     say: &mut CommandOutputStreams<'_>,

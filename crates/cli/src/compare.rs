@@ -61,7 +61,7 @@ pub(super) async fn run_compare_command(
         (0..).zip(peers).map(|(at, peer)| summarize_peer_agreement(peer, at, &rounds)).collect();
     let agree = machines.iter().all(|it| it["agrees"] == true);
     let verdict = json!({ "agree": agree, "prompts": prompts, "machines": machines });
-    output.print_with_exit_code_from_field(&verdict, "agree", |_| {
+    output.print_pass_fail_result(&verdict, "agree", |_| {
         format_agreement_table(&machines, prompts.len())
             + if agree { "The answers agree.\n" } else { MISMATCH_MESSAGE }
     })

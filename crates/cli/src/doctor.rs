@@ -138,7 +138,7 @@ pub(super) async fn run(
             findings.push(models::check_embedding_model(&config.embedding).await);
             let servers = servers::probe_model_servers(&config.inference).await;
             findings.extend(servers.iter().map(servers::ProbedModelServer::to_finding));
-            let is_served = servers::has_local_tier_models(&servers);
+            let is_served = servers::any_local_server_has_models(&servers);
             findings.push(models::check_engine(&config));
             findings.push(check_sandbox(&config));
             findings.extend(models::check_edge_models(

@@ -23,14 +23,14 @@ use serde_json::json;
 
 use crate::commands::{CommandOutputStreams, read_text};
 use crate::envelope::{CANNOT_CHECK, INVALID, VALID};
-use crate::replay::{describe_evidence, new_checker, resolve_model_arg_to_path};
+use crate::replay::{describe_evidence, load_answer_checker, resolve_model_arg_to_path};
 use crate::target::NodeConnectionOptions;
 
 /// Number of concurrent requests to the server under test.
 const PARALLEL: usize = 4;
 
-/// Maximum fraction of a server's answers that may fail the model check by chance: ten times the false positive rate
-/// allowed for an honest server.
+/// Tolerated fraction of a server's answers that fail the test of whether the claimed model generated them. Even an
+/// honest server fails it occasionally; this limit is ten times that false positive rate.
 const REFUSED_SHARE_MAX: f64 = 0.05;
 
 /// Templates of open-ended test prompts, which leave a model many plausible next tokens. `@` stands for one of [`SUBJECTS`].
@@ -90,7 +90,7 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     let config = target.config()?;
     let source = ModelSource::Path(resolve_model_arg_to_path(&config, &args.model));
-    let (mut checker, header) = new_checker(source, &config)
+    let (mut checker, header) = load_answer_checker(source, &config)
         .map_err(|reason| CliError::Usage(format!("--model {}: {reason}", args.model.display())))?;
     let failed = |error: ServerError| CliError::Usage(format!("{} {error}", args.url));
     let options = ConnectOptions {
@@ -201,16 +201,17 @@ pub(super) async fn run(
             }));
         }
     }
-    let (code, verdict) = exit_code_and_verdict_from_evidence(&weighed, answers.len());
+    let (code, verdict) = decide_model_check_verdict(&weighed, answers.len());
     let total: f64 = weighed.iter().map(ModelCheckEvidence::weight).sum();
     let report = json!({ "accepted": code == VALID, "verdict": verdict, "log_likelihood_ratio": total, "answers": answers });
     output.print(&report, |_| format!("{verdict}\n"))?;
     Ok(code)
 }
 
-/// Decides whether a server runs the claimed model, and returns the exit code and verdict text. `weighed` holds the
-/// evidence from each answer that could be checked, out of `requested` answers.
-fn exit_code_and_verdict_from_evidence(
+/// Decides whether a server runs the model that it claims, and returns the exit code and the message to print.
+/// `requested` is the number of test answers requested, and `weighed` has the result for each one that could be
+/// checked.
+fn decide_model_check_verdict(
     weighed: &[ModelCheckEvidence],
     requested: usize,
 ) -> (u8, &'static str) {
@@ -281,11 +282,7 @@ mod tests {
         {
             let mut answers = vec![honest; of];
             answers[..injected].iter_mut().for_each(|it| it.impossible_tokens = 1);
-            assert_eq!(
-                exit_code_and_verdict_from_evidence(&answers, of).0,
-                code,
-                "{injected} of {of}"
-            );
+            assert_eq!(decide_model_check_verdict(&answers, of).0, code, "{injected} of {of}");
         }
     }
 }

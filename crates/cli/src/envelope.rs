@@ -82,8 +82,8 @@ pub(crate) struct InclusionProofInputs {
     proof: Option<String>,
     /// Public key that verifies the transparency log's checkpoint; `None` uses the key of the envelope's signer.
     key: Option<LogVerifierKey>,
-    /// Public keys of every validator set that the federation has had. If not empty, a quorum of one set must have
-    /// cosigned the log checkpoint.
+    /// Trusted witnesses of the transparency log: the public keys of each past and present validator set. Unless this
+    /// is empty, the log's checkpoint must be cosigned by a quorum of one of the sets.
     witnesses: Vec<Vec<PublicKey>>,
 }
 
@@ -276,7 +276,8 @@ fn verify_envelope_or_bundle(
     (report, verified)
 }
 
-/// Writes the question and the answer of a verified bundle, and the node's signed metadata about them.
+/// Prints the prompt and the answer from a verified bundle (an answer saved with its proofs), with their signed
+/// metadata.
 fn write_question_and_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
     // The bar keeps a text from imitating the lines of the report.

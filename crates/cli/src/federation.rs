@@ -61,9 +61,9 @@ pub(super) async fn run(
                 verdict["reason"] =
                     json!("the node returned a different proposal than the requested one");
             }
-            say.print_with_exit_code_from_field(&verdict, "valid", show::format_key_value_lines)
+            say.print_pass_fail_result(&verdict, "valid", show::format_key_value_lines)
         }
-        FederationCommand::Verify { file } => say.print_with_exit_code_from_field(
+        FederationCommand::Verify { file } => say.print_pass_fail_result(
             &verify_consensus_decision(&read_json(&file)?),
             "valid",
             show::format_key_value_lines,

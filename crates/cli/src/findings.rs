@@ -63,7 +63,7 @@ pub(super) async fn run(
             shown += &show::format_table(
                 &group
                     .iter()
-                    .flat_map(|it| finding_rows(it, &client.base_url()))
+                    .flat_map(|it| alert_to_table_rows(it, &client.base_url()))
                     .collect::<Vec<_>>(),
             );
             shown += "\n";
@@ -82,7 +82,7 @@ pub(super) async fn run(
     })
 }
 
-fn finding_rows(finding: &AnomalyAlert, url: &str) -> Vec<Vec<String>> {
+fn alert_to_table_rows(finding: &AnomalyAlert, url: &str) -> Vec<Vec<String>> {
     let most = finding.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
     let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
     let bars: String = finding.evidence.iter().filter_map(|it| bar(it.value)).collect();

@@ -51,7 +51,7 @@ pub(super) async fn run_identity_command(
                 "public_key": public_key,
             });
             let verified = target.client()?.post(&["identity", "verify"], &body).await?;
-            output.print_with_exit_code_from_field(&verified, "valid", show::format_key_value_lines)
+            output.print_pass_fail_result(&verified, "valid", show::format_key_value_lines)
         }
         IdentityCommand::List => {
             let listed = match choose_keystore_access(target, false).await? {
@@ -109,7 +109,7 @@ pub(super) async fn run_identity_command(
             };
             output.print(&rotated, show::format_key_rotation)
         }
-        IdentityCommand::VerifyRotation { file } => output.print_with_exit_code_from_field(
+        IdentityCommand::VerifyRotation { file } => output.print_pass_fail_result(
             &verify_key_rotation_file(&file)?,
             "valid",
             show::format_rotation_records,
@@ -218,7 +218,8 @@ impl IdentityApiClient {
     }
 }
 
-/// Adds `lock_error` to `error` if the data directory is locked but no node is reachable.
+/// Extends a "node unreachable" error with `lock_error`, the failure to lock the data directory, if there was one.
+/// Returns other errors unchanged.
 fn with_data_dir_lock_error(error: CliError, lock_error: Option<LockError>) -> CliError {
     match (error, lock_error) {
         (CliError::Unreachable { url, .. }, Some(lock)) => {
@@ -254,10 +255,10 @@ impl OfflineKeystore {
     }
 }
 
-/// Chooses between a running node and direct access to the data directory.
+/// Decides whether to access the signing keys through a running node's API or directly in the data directory.
 ///
-/// Uses the node given by `--url`, or the one that holds the directory lock. The default directory may belong to a node
-/// in a container, so in that case a node is probed first. With `creates_data_dir`, a missing directory is created.
+/// Uses the API if `--url` is given or a node holds the directory's lock. If no data directory is configured, also uses
+/// any node that responds, such as one in a container. With `creates_data_dir`, a missing directory is created.
 async fn choose_keystore_access(
     target: &NodeConnectionOptions,
     creates_data_dir: bool,

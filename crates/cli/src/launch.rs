@@ -17,9 +17,8 @@ use crate::target::NodeConnectionOptions;
 /// Recommended minimum context window, in tokens. Below it, coding agents have little context left for the task.
 const RECOMMENDED_CONTEXT_TOKENS: u64 = 64_000;
 
-/// Claude Code tools (for subagents, skills and schedules) that are disabled when the model's context window is small.
-/// Their descriptions take 8,000 tokens; with them, Claude Code compacts a 32,768-token context after nearly every turn
-/// and gives up.
+/// Claude Code tools to disable for a model with a small context window. Their descriptions take 8,000 tokens, which
+/// leaves too little of a 32,768-token context for Claude Code to work.
 const CLAUDE_LARGE_TOOLS: &str = ",Agent,ListAgents,ReportFindings,ScheduleWakeup,Skill,Workflow";
 
 /// Arguments of `bizra launch`.

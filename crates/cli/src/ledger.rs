@@ -158,7 +158,7 @@ impl KeyLimitsArgs {
     }
 }
 
-pub(super) async fn run_keys(
+pub(super) async fn run_api_keys_command(
     command: KeysCommand,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
@@ -283,7 +283,7 @@ pub(super) async fn print_usage_report(
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    say.print_with_exit_code_from_field(
+    say.print_pass_fail_result(
         &client.get_with_query(&["usage"], &[("days", days.to_string())]).await?,
         "balanced",
         format_usage_report,

@@ -130,7 +130,7 @@ pub(super) async fn run(
             };
             let models = run_with_progress("verify", output, work).await?;
             let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
-            output.print_with_exit_code_from_field(
+            output.print_pass_fail_result(
                 &json!({ "ok": ok, "models": models }),
                 "ok",
                 format_model_integrity_report,
@@ -179,7 +179,7 @@ async fn run_models_command_via_api(
         ModelsCommand::Verify { name } => {
             let body = name.map_or(json!({}), |name| json!({ "name": name }));
             let found = client.post(&["models", "verify"], &body).await?;
-            say.print_with_exit_code_from_field(&found, "ok", format_model_integrity_report)
+            say.print_pass_fail_result(&found, "ok", format_model_integrity_report)
         }
         ModelsCommand::Rm { name, force } => {
             let body = json!({ "name": name, "force": force });

@@ -189,7 +189,7 @@ pub(super) async fn run(
         }
         PatternsCommand::Elevate { id } => {
             let elevated = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
-            output.print(&elevated, format_elevation_result)
+            output.print(&elevated, format_pattern_approval_result)
         }
         PatternsCommand::Pin { id, undo } => {
             let last = if undo { "unpin" } else { "pin" };
@@ -244,7 +244,7 @@ fn format_feedback_response(response: &Value) -> String {
     ]))
 }
 
-fn format_elevation_result(answer: &Value) -> String {
+fn format_pattern_approval_result(answer: &Value) -> String {
     let proposal = &answer["proposal"];
     show::format_key_value_lines(&json_object_omitting_none([
         ("id", Some(answer["id"].clone())),
@@ -275,7 +275,7 @@ mod tests {
                 format_search_results,
                 format_pattern_page,
                 format_feedback_response,
-                format_elevation_result,
+                format_pattern_approval_result,
             ] {
                 show(&answer);
             }

@@ -33,7 +33,7 @@ use bizra_terminal::printable;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::args::ReplayArgs;
+use crate::args::AnswerVerificationArgs;
 use crate::commands::{CommandOutputStreams, open_input};
 use crate::envelope::{
     CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, verify_options_for_saved_file,
@@ -42,7 +42,7 @@ use crate::target::NodeConnectionOptions;
 
 /// Method of testing whether a signed answer came from the model that it names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum AnswerTestMethod {
+pub(super) enum ProvenanceCheckMethod {
     /// Generate the answer again and compare the two texts.
     Regenerate,
     /// Run the model over the answer's tokens, and apply a likelihood ratio test.
@@ -51,20 +51,20 @@ pub(super) enum AnswerTestMethod {
 
 /// Failed or inconclusive result of testing whether an answer came from the model that it names.
 #[derive(Debug)]
-enum AnswerTestFailure {
+enum ProvenanceCheckFailure {
     /// A step of the test found a mismatch; holds the step's name and the details.
     Refuted(&'static str, String),
     /// The test is inconclusive; holds the reason.
     CannotCheck(String),
 }
 
-fn inconclusive_failure(reason: impl ToString) -> AnswerTestFailure {
-    AnswerTestFailure::CannotCheck(reason.to_string())
+fn inconclusive_check_error(reason: impl ToString) -> ProvenanceCheckFailure {
+    ProvenanceCheckFailure::CannotCheck(reason.to_string())
 }
 
 /// State of a test of whether one signed answer came from the model that it names.
-struct AnswerTest {
-    method: AnswerTestMethod,
+struct AnswerProvenanceCheck {
+    method: ProvenanceCheckMethod,
     config: Config,
     /// Name and details of each verification step that the answer has passed so far.
     passed: Vec<(&'static str, String)>,
@@ -76,8 +76,8 @@ struct AnswerTest {
 /// # Errors
 /// Fails if a file cannot be read, the question is missing, or the report cannot be written.
 pub(super) async fn run(
-    args: ReplayArgs,
-    method: AnswerTestMethod,
+    args: AnswerVerificationArgs,
+    method: ProvenanceCheckMethod,
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
@@ -89,15 +89,19 @@ pub(super) async fn run(
         return Err(CliError::Usage(advice.to_owned()));
     }
     let body = args.question.into_request_body()?;
-    let mut test =
-        AnswerTest { method, config: target.config()?, passed: Vec::new(), evidence: None };
+    let mut test = AnswerProvenanceCheck {
+        method,
+        config: target.config()?,
+        passed: Vec::new(),
+        evidence: None,
+    };
     let outcome = match verify_and_extract_bundle(
         &bytes,
         Timestamp::now().as_millisecond(),
         &verify_options_for_saved_file(),
     ) {
         (report, None) => {
-            Err(AnswerTestFailure::Refuted("envelope", report.error.unwrap_or_default()))
+            Err(ProvenanceCheckFailure::Refuted("envelope", report.error.unwrap_or_default()))
         }
         (_, Some((envelope, bundle))) => {
             test.passed.push(("envelope", "valid".to_owned()));
@@ -105,7 +109,8 @@ pub(super) async fn run(
                 test.passed.push(("choices", format!("only the first of {count} is tested")));
             }
             let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
-            let lacks_salt = bundle.salt.is_none() && payload.is_ok_and(|it| it.is_salted());
+            let lacks_salt =
+                bundle.salt.is_none() && payload.is_ok_and(|it| it.has_salted_prompt_hash());
             let questions = match (&bundle.question, body) {
                 // No question would help; the test reports that.
                 _ if lacks_salt => Vec::new(),
@@ -123,13 +128,13 @@ pub(super) async fn run(
             test.run(&bundle, &questions, args.model, made).await
         }
     };
-    let verb = if method == AnswerTestMethod::Check { "accepted" } else { "reproduced" };
+    let verb = if method == ProvenanceCheckMethod::Check { "accepted" } else { "reproduced" };
     let (code, verdict, failed) = match &outcome {
         Ok(()) => (VALID, verb.to_owned(), None),
-        Err(AnswerTestFailure::Refuted(step, reason)) => {
+        Err(ProvenanceCheckFailure::Refuted(step, reason)) => {
             (INVALID, format!("not {verb}"), Some((*step, false, reason)))
         }
-        Err(AnswerTestFailure::CannotCheck(reason)) => {
+        Err(ProvenanceCheckFailure::CannotCheck(reason)) => {
             (CANNOT_CHECK, format!("cannot check: {reason}"), None)
         }
     };
@@ -156,8 +161,8 @@ pub(super) async fn run(
     Ok(code)
 }
 
-/// Runs `bizra-api` to parse an API request `body` into the possible model inputs (questions). `response` is the JSON of
-/// the file that contains the answer.
+/// Parses the original API request `body` of a signed answer, and returns the model inputs that it may have produced. A
+/// `bizra-api` child process does the parsing. `response` is the saved answer, as JSON.
 fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, CliError> {
     let usage = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("cannot parse the original request: {reason}"))
@@ -182,25 +187,25 @@ fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, C
     parse().map_err(|error| usage(&error))?.map_err(|reason| usage(&reason))
 }
 
-impl AnswerTest {
+impl AnswerProvenanceCheck {
     async fn run(
         &mut self,
         bundle: &Bundle,
         questions: &[Question],
         model: Option<PathBuf>,
         made: Timestamp,
-    ) -> Result<(), AnswerTestFailure> {
-        let payload =
-            AnswerPayload::from_value(&bundle.envelope["payload"]).map_err(inconclusive_failure)?;
+    ) -> Result<(), ProvenanceCheckFailure> {
+        let payload = AnswerPayload::from_value(&bundle.envelope["payload"])
+            .map_err(inconclusive_check_error)?;
         if let Some(reason) = self.unsupported_reason(&payload, bundle, questions) {
-            return Err(inconclusive_failure(reason));
+            return Err(inconclusive_check_error(reason));
         }
         let requests = questions
             .iter()
             .map(|it| InferenceRequest::from_payload_and_question(&payload, it, bundle.salt));
-        let request = requests.flatten().find(|it| it.is_answered_by(&payload));
+        let request = requests.flatten().find(|it| it.matches_answer_payload(&payload));
         let request = request.ok_or_else(|| {
-            AnswerTestFailure::Refuted(
+            ProvenanceCheckFailure::Refuted(
                 "question",
                 "does not match the hash in the envelope".to_owned(),
             )
@@ -210,10 +215,10 @@ impl AnswerTest {
         let mut generated = GenerationResult::from(&payload);
         generated.reasoning.clone_from(&bundle.reasoning);
         match self.method {
-            AnswerTestMethod::Check => {
+            ProvenanceCheckMethod::Check => {
                 self.check(source, &request, &ClaimedAnswer::from(&generated), made).await
             }
-            AnswerTestMethod::Regenerate => {
+            ProvenanceCheckMethod::Regenerate => {
                 self.regenerate(&source, &request, &payload, made).await
             }
         }
@@ -238,16 +243,17 @@ impl AnswerTest {
             "a model server wrote this answer, and its template and samplers are not recorded; test the server with bizra check-endpoint"
         } else if payload.egress.iter().any(|it| !it.redacted.is_empty()) {
             "the model read placeholders instead of the secrets in this question"
-        } else if payload.is_salted() && bundle.salt.is_none() {
+        } else if payload.has_salted_prompt_hash() && bundle.salt.is_none() {
             "the file lacks the salt of the question's hash; use the whole response, or a bundle with the question"
         } else if questions.iter().any(has_images) {
             "answers to images cannot be checked"
-        } else if self.method == AnswerTestMethod::Check
+        } else if self.method == ProvenanceCheckMethod::Check
             && payload.thoughts_hash.is_some()
             && bundle.reasoning.is_empty()
         {
             "the file lacks the model's reasoning, of which the envelope has only the hash; use the whole response, or export it with --response"
-        } else if self.method == AnswerTestMethod::Regenerate && !payload.tool_calls.is_empty() {
+        } else if self.method == ProvenanceCheckMethod::Regenerate && !payload.tool_calls.is_empty()
+        {
             "tool calls are not regenerated; use bizra envelope check"
         } else {
             return None;
@@ -260,11 +266,11 @@ impl AnswerTest {
         &mut self,
         payload: &AnswerPayload,
         given: Option<PathBuf>,
-    ) -> Result<ModelSource, AnswerTestFailure> {
+    ) -> Result<ModelSource, ProvenanceCheckFailure> {
         let signed = payload
             .model_digest
             .as_deref()
-            .ok_or_else(|| inconclusive_failure("the envelope names no model digest"))?;
+            .ok_or_else(|| inconclusive_check_error("the envelope names no model digest"))?;
         let installed = || find_installed_model(&self.config, Path::new(&payload.model));
         let path = given
             .as_deref()
@@ -277,17 +283,17 @@ impl AnswerTest {
         };
         let name = given.as_deref().unwrap_or(Path::new(&payload.model)).display();
         match found.map_err(|error| {
-            inconclusive_failure(format!("cannot read the model {name}: {error}"))
+            inconclusive_check_error(format!("cannot read the model {name}: {error}"))
         })? {
             found if found == signed => self.passed.push(("model", found)),
             found if given.is_some() => {
-                return Err(AnswerTestFailure::Refuted(
+                return Err(ProvenanceCheckFailure::Refuted(
                     "model",
                     format!("digest is {found}, but the envelope names {signed}"),
                 ));
             }
             _ => {
-                return Err(inconclusive_failure(format!(
+                return Err(inconclusive_check_error(format!(
                     "the model {} ({signed}) is not installed; pass its file with --model",
                     payload.model
                 )));
@@ -302,17 +308,19 @@ impl AnswerTest {
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
         made: Timestamp,
-    ) -> Result<(), AnswerTestFailure> {
-        let (mut checker, _) = new_checker(source, &self.config).map_err(inconclusive_failure)?;
-        let evidence =
-            Box::pin(checker.check(request, answer, made)).await.map_err(inconclusive_failure)?;
+    ) -> Result<(), ProvenanceCheckFailure> {
+        let (mut checker, _) =
+            load_answer_checker(source, &self.config).map_err(inconclusive_check_error)?;
+        let evidence = Box::pin(checker.check(request, answer, made))
+            .await
+            .map_err(inconclusive_check_error)?;
         self.evidence = Some(evidence);
         match evidence.verdict() {
             ModelCheckVerdict::Accepted => self.passed.push(("text", describe_evidence(&evidence))),
             ModelCheckVerdict::Refused => {
-                return Err(AnswerTestFailure::Refuted("text", describe_evidence(&evidence)));
+                return Err(ProvenanceCheckFailure::Refuted("text", describe_evidence(&evidence)));
             }
-            ModelCheckVerdict::CannotCheck(reason) => return Err(inconclusive_failure(reason)),
+            ModelCheckVerdict::CannotCheck(reason) => return Err(inconclusive_check_error(reason)),
         }
         Ok(())
     }
@@ -323,16 +331,16 @@ impl AnswerTest {
         request: &InferenceRequest,
         payload: &AnswerPayload,
         made: Timestamp,
-    ) -> Result<(), AnswerTestFailure> {
+    ) -> Result<(), ProvenanceCheckFailure> {
         if !request.is_deterministic() {
-            return Err(inconclusive_failure(
+            return Err(inconclusive_check_error(
                 "the answer was sampled without a seed that this version can replay; use bizra envelope check",
             ));
         }
         let theirs = payload.engine.as_deref();
-        let engine = start_recorded_engine(theirs, source, &self.config)
+        let engine = start_engine_named_in_envelope(theirs, source, &self.config)
             .await
-            .map_err(inconclusive_failure)?;
+            .map_err(inconclusive_check_error)?;
         // A different build may round differently and so pick a different token. The text may still match.
         let ours = engine.build_id();
         self.passed.push((
@@ -343,9 +351,9 @@ impl AnswerTest {
                 None => format!("build not recorded; running {ours}"),
             },
         ));
-        let text = regenerate_answer_across_failovers(&*engine, request, payload, made)
+        let text = regenerate_answer_text(&*engine, request, payload, made)
             .await
-            .map_err(inconclusive_failure)?;
+            .map_err(inconclusive_check_error)?;
         let Some(at) =
             first_differing_byte_offset(&text, payload.text.as_deref().unwrap_or_default())
         else {
@@ -360,11 +368,11 @@ impl AnswerTest {
             _ if theirs == Some(ours) => "",
             _ => "; another build may generate different text, so this proves nothing",
         };
-        Err(AnswerTestFailure::Refuted("text", format!("differs at byte {at}{caveat}")))
+        Err(ProvenanceCheckFailure::Refuted("text", format!("differs at byte {at}{caveat}")))
     }
 }
 
-/// Summarizes in one line the statistical evidence on whether a model generated an answer.
+/// Formats the result of the statistical test of whether a given model generated an answer, as one line.
 pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
     let ModelCheckEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
         *evidence;
@@ -398,7 +406,7 @@ pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
 ///
 /// # Errors
 /// The reason why no engine can run the model.
-pub(super) fn new_checker(
+pub(super) fn load_answer_checker(
     source: ModelSource,
     config: &Config,
 ) -> Result<(AnswerChecker, ModelHeaderInfo), String> {
@@ -416,9 +424,9 @@ pub(super) fn new_checker(
     Ok((AnswerChecker::new(source, header.clone(), llama), header))
 }
 
-/// Regenerates a signed answer. An answer that failed over between backends has several parts: each is regenerated from
-/// the recorded text before it, up to the first part that differs.
-async fn regenerate_answer_across_failovers(
+/// Generates a signed answer's text again, for comparison with the original. If the original was continued on another
+/// backend after a failure, generation is restarted at the same points in the text.
+async fn regenerate_answer_text(
     engine: &dyn EngineProcess,
     request: &InferenceRequest,
     payload: &AnswerPayload,
@@ -452,8 +460,9 @@ pub(super) fn resolve_model_arg_to_path(config: &Config, model: &Path) -> PathBu
         .unwrap_or_else(|| model.to_owned())
 }
 
-/// Starts the inference engine (built-in or llama.cpp) that an envelope names in `recorded`, since engines differ numerically.
-async fn start_recorded_engine(
+/// Starts the same kind of inference engine (built-in or llama.cpp) that generated a signed answer, since another
+/// engine may produce different text. `recorded` is the engine id from the answer's envelope.
+async fn start_engine_named_in_envelope(
     recorded: Option<&str>,
     source: &ModelSource,
     config: &Config,

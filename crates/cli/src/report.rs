@@ -43,7 +43,7 @@ impl EndpointProbeStats {
 pub(crate) struct InterruptedStreamCounts {
     /// Streams that had already produced text when their backend or the router failed.
     pub interrupted: u64,
-    /// Interrupted streams that resumed and ended in a signed answer matching the streamed text.
+    /// Number of interrupted streams that resumed and completed with a signed answer equal to the streamed text.
     pub continued: u64,
 }
 

@@ -84,7 +84,7 @@ pub(super) async fn check_log_consistency(
         // Two conflicting signed checkpoints are evidence that third parties can verify.
         "checkpoint": (!is_continued).then_some(now.note),
     });
-    output.print_with_exit_code_from_field(&answer, "continued", show::format_key_value_lines)
+    output.print_pass_fail_result(&answer, "continued", show::format_key_value_lines)
 }
 
 /// Parses a checkpoint file: the verifier key, an empty line, and the signed checkpoint.

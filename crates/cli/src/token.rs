@@ -47,8 +47,8 @@ pub(super) async fn run_token_command(
     })
 }
 
-/// Converts a failure to lock the data directory into a CLI error. If another process holds the lock and the node is
-/// `unreachable`, the error includes the node's URL.
+/// Converts a failure to lock the data directory into a CLI error. If another process holds the lock, adds the node's
+/// URL from `unreachable`, the error of the earlier attempt to connect to the node.
 pub(super) fn lock_error_to_cli_error(lock: LockError, unreachable: CliError) -> CliError {
     match (lock, unreachable) {
         (lock @ LockError::Held { .. }, CliError::Unreachable { url, .. }) => {

@@ -52,8 +52,8 @@ pub enum McpServerConfig {
 }
 
 impl Default for AgentsConfig {
-    /// Returns the defaults, which accept no WebAssembly agents from other members: joining a federation must not let
-    /// others run code here.
+    /// Returns the default settings. They reject WebAssembly agents sent by other nodes, so that joining a federation
+    /// does not let its members run code on this machine.
     fn default() -> Self {
         Self {
             sandbox: None,

@@ -23,7 +23,8 @@ pub struct HttpConfig {
     pub body_bytes_max: usize,
     /// Maximum request body size on the OpenAI, Anthropic and Ollama APIs, in bytes after decompression.
     pub prompt_bytes_max: usize,
-    /// Maximum total bytes of in-flight request bodies larger than `body_bytes_max`. One client may use half of it.
+    /// Memory budget, in bytes, shared by all in-flight requests whose bodies exceed `body_bytes_max`. A single client
+    /// may use at most half of this budget.
     pub large_bodies_bytes_max: usize,
     /// Maximum open connections.
     pub connections_max: usize,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct HunterConfig {
     /// Interval at which the anomaly detector samples the node's metrics, in milliseconds.
     pub every_ms: u64,
-    /// File with the webhook URL that alerts are posted to. Not inline, since the URL is a secret and the configuration
-    /// can be displayed.
+    /// File that contains the URL of the webhook for anomaly alerts. The URL is a secret, so it is kept out of the
+    /// configuration file.
     #[serde(with = "super::empty_is_none")]
     pub webhook_file: Option<std::path::PathBuf>,
 }

@@ -227,8 +227,9 @@ impl Default for SupervisorConfig {
 }
 
 impl SupervisorConfig {
-    /// Returns the grace period for in-flight requests at shutdown: the shutdown timeout minus `drain` and the time
-    /// reserved for the other actors, but at least one second.
+    /// Returns the time that in-flight HTTP requests get to finish at shutdown, at least one second. This is the
+    /// shutdown timeout minus `drain` (during which connections are still accepted) and the time to stop the other
+    /// actors.
     pub fn http_shutdown_grace_period(&self, drain: Duration) -> Duration {
         let rest = 2 * self.stop_seconds + 1 + drain.as_secs();
         Duration::from_secs(self.shutdown_seconds.saturating_sub(rest).max(1))
@@ -274,7 +275,8 @@ pub struct ActorConfigOverride {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ChaosConfig {
-    /// Whether fault injection, such as freezing an actor, is allowed. A plain stop of an actor does not need it.
+    /// Allows injecting faults into actors for testing, such as panics or freezes. If `false`, only the fault kind
+    /// `error` is allowed, which restarts an actor.
     pub enabled: bool,
 }
 
@@ -315,8 +317,8 @@ impl StoreConfig {
 }
 
 impl Default for StoreConfig {
-    /// Returns the default store settings. The default reserve of free disk space far exceeds what replay protection,
-    /// one transaction and the database's copy-on-write pages need.
+    /// Returns the default storage settings: keep all envelopes with their answer text, and require 256 MiB of free
+    /// disk space, far more than one database transaction needs.
     fn default() -> Self {
         Self {
             free_bytes_min: 256 << 20,
@@ -556,8 +558,8 @@ pub struct GossipConfig {
     /// Maximum share of time spent verifying other members' answers with this node's copy of the model, in percent; 0
     /// disables verification.
     pub check_percent: u32,
-    /// Minimum interval, in seconds, between submissions of this node's transparency log checkpoint to the federation's
-    /// validators for cosigning.
+    /// Minimum interval, in seconds, between requests to the federation's validators to cosign the current state
+    /// (checkpoint) of this node's transparency log.
     pub witness_seconds: u64,
     /// Whether members may copy the files of installed models.
     pub share_model_files: bool,

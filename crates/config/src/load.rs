@@ -189,7 +189,8 @@ pub(super) struct ConfigOverride {
 #[derive(Debug, Default)]
 struct ConfigLayers {
     table: Table,
-    /// Source of the values that overrides are applied to: the configuration file, or a program that runs the node as a library.
+    /// Origin of the settings before environment variables and flags are applied: a configuration file, or the program
+    /// that embeds the node.
     base: Option<ValueSource>,
     overlays: Vec<(String, ValueSource)>,
 }

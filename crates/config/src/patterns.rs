@@ -18,8 +18,8 @@ pub struct PatternsConfig {
 }
 
 impl Default for PatternsConfig {
-    /// Returns the default limits. A pattern takes 2 KB of memory at 384 embedding dimensions. One source of patterns
-    /// gets half of the total, so that it cannot crowd out the others.
+    /// Returns the default capacity limits for stored patterns. Patterns with the same origin label may fill at most
+    /// half of the capacity. Each pattern takes about 2 KB of memory with a 384-dimensional embedding.
     fn default() -> Self {
         Self {
             patterns_max: 100_000,

@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolConfig {
-    /// Whether a request that does not ask for the pool tier (other machines) may still be sent there, when its prompt is
-    /// complex or when this node's own backends are at capacity or down.
+    /// Allows routing a request to another machine even though the client did not ask for that. Applies if the prompt
+    /// is complex, or if this node's own backends are at capacity or down.
     pub overflow: bool,
     /// Peer ids or node ids of the members that may answer prompts; `*` is every member.
     pub members: Vec<String>,
-    /// Peer ids or node ids of the members treated as external, so that secrets are redacted from requests to them; `*`
-    /// is every member.
+    /// Federation members that must not see secrets, by peer id or node id; `*` is every member. Secrets are redacted
+    /// from the requests sent to them.
     pub external: Vec<String>,
     /// Timeout for a member that makes no progress, before or after the first token, in milliseconds.
     pub first_token_ms: u64,

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use bizra_domain::gossip::roster::is_member_id;
+use bizra_domain::gossip::roster::is_peer_id_or_node_id;
 use bizra_domain::inference::request::REPEAT_PENALTY;
 use ipnet::IpNet;
 
@@ -246,7 +246,9 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
         .try_for_each(|(at, it)| validate_model_settings(at, it))?;
     validate_server_limits("inference.ollama", &inference.ollama.default_server())?;
     check_range("inference.pool.first_token_ms", inference.pool.first_token_ms, 100..=86_400_000)?;
-    if let Some(id) = inference.pool.members.iter().find(|it| *it != "*" && !is_member_id(it)) {
+    if let Some(id) =
+        inference.pool.members.iter().find(|it| *it != "*" && !is_peer_id_or_node_id(it))
+    {
         let reason = format!("{id:?} is not a full node id or peer id; bizra peers lists them");
         return Err(invalid_value_error("inference.pool.members", reason));
     }
@@ -379,7 +381,7 @@ fn validate_servers(list: &str, servers: &[ModelServerConfig]) -> Result<(), Inv
         if server.ca_file.is_some() && !server.url.starts_with("https://") {
             return Err(invalid_value_error(key("ca_file"), "is set for a server without TLS"));
         }
-        if let Some(proxy) = server.proxy.as_ref().filter(|proxy| !is_web_origin(proxy)) {
+        if let Some(proxy) = server.proxy.as_ref().filter(|proxy| !is_http_or_https_origin(proxy)) {
             return Err(invalid_value_error(
                 key("proxy"),
                 format!("{proxy:?} is not of the form http://host:port"),
@@ -478,7 +480,7 @@ pub fn is_origin(text: &str) -> bool {
     is_scheme && (is_url_authority(authority) || authority == "*" && !is_web)
 }
 
-fn is_web_origin(text: &str) -> bool {
+fn is_http_or_https_origin(text: &str) -> bool {
     text.strip_prefix("https://")
         .or_else(|| text.strip_prefix("http://"))
         .is_some_and(is_url_authority)

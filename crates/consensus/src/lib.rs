@@ -58,7 +58,8 @@ pub enum ReplicaMessage {
     Status {
         /// Height of the sender's last block.
         height: u64,
-        /// Latest vote or proposal that the sender has seen from the receiver, in case the receiver has lost it.
+        /// The receiver's own latest vote or proposal, echoed back so that the receiver can detect that it has lost
+        /// data.
         yours: Option<SignedBallot>,
     },
     /// Request for the committed blocks from this height on.
@@ -110,14 +111,16 @@ pub struct ReplicaEffects {
     pub blocks: Vec<CommittedBlock>,
     /// Entries to append to the write-ahead log.
     pub wal: Vec<WalEntry>,
-    /// Double-sign guard: the last vote or proposal that this validator signed. Stored apart from the write-ahead log,
-    /// to detect that log's loss.
+    /// Last vote or proposal that this validator signed, to be persisted separately from the write-ahead log. Prevents
+    /// double signing if that log is lost.
     pub guard: Option<Ballot>,
     /// Messages to send to one member, or to broadcast (`None`).
     pub messages: Vec<(Option<PublicKey>, ReplicaMessage)>,
-    /// Members to send [`ReplicaMessage::Blocks`] to, each with the first requested height.
+    /// Block requests to answer with [`ReplicaMessage::Blocks`]: the requesting member and the first height that it
+    /// needs.
     pub fetches: Vec<(PublicKey, u64)>,
-    /// New equivocation evidence, at most once per validator in the lifetime of a replica.
+    /// Newly detected proofs that a validator signed conflicting votes or proposals. A replica reports each validator
+    /// once.
     pub evidence: Vec<Equivocation>,
 }
 

@@ -18,13 +18,13 @@ use crate::{ClockReading, ReplicaEffects, ReplicaMessage};
 const REBROADCAST_INTERVAL_MS: u64 = 500;
 /// Maximum buffered messages per validator. A replica that is further behind fetches blocks instead.
 const BUFFERED_MAX: usize = 16;
-/// Time, in milliseconds, in which a validator's block space quota refills by one byte. Blocks are kept forever, so each
-/// validator is limited to 21 MB a day, with a burst of 8 MiB.
+/// Refill rate of the quota on the data that one validator may add to the blockchain, in milliseconds per byte. This
+/// allows 21 MB a day, with a burst of 8 MiB. The quota exists because blocks are never deleted.
 const QUOTA_MS_PER_BYTE: i64 = 4;
 const QUOTA_BURST_MS: i64 = (8 << 20) * QUOTA_MS_PER_BYTE;
 
-/// Cooldown after an empty block, in milliseconds, during which votes and proposals alone start no consensus round.
-/// Otherwise a Byzantine validator could fill the chain with empty blocks.
+/// Time after an empty block during which a new consensus round starts only for a transaction, in milliseconds. Keeps a
+/// malicious validator from filling the blockchain with empty blocks.
 const COOLDOWN_MS: u64 = 10_000;
 
 /// One node's consensus state machine: follows the chain of blocks, and votes on the next one if the node is a
@@ -51,7 +51,8 @@ pub struct Replica {
     /// Unprocessed messages by sender, each with whether its transactions passed this node's own checks.
     inbox: BTreeMap<PublicKey, VecDeque<(ReplicaMessage, bool)>>,
     rebroadcast_at_ms: u64,
-    /// Wall-clock time at which each validator's block space quota is fully restored (GCRA, ITU-T I.371).
+    /// Rate limiter state (GCRA) for the bytes that each validator adds to the blockchain: the Unix time, in
+    /// milliseconds, at which its quota is full again.
     quota_restored_ms: BTreeMap<PublicKey, i64>,
     cooldown_until_ms: u64,
     effects: ReplicaEffects,
@@ -108,7 +109,7 @@ impl Replica {
 
     /// Returns the operation that this node submitted for the next block. It is resubmitted until a block includes or
     /// invalidates it.
-    pub fn own_pending_payload(&self) -> Option<&TransactionPayload> {
+    pub fn own_pending_transaction_payload(&self) -> Option<&TransactionPayload> {
         Some(&self.mempool.get(self.key.public_key())?.operation)
     }
 
@@ -159,7 +160,7 @@ impl Replica {
             ReplicaMessage::Status { height: theirs, yours } => {
                 if let Some(signed) = yours
                     && signed.ballot.validator == *self.key.public_key()
-                    && self.is_newer_than_last_signed(&signed.ballot)
+                    && self.is_newer_than_last_signed_ballot(&signed.ballot)
                     && signed.is_valid(self.chain.federation)
                 {
                     self.record_own_ballot(signed.ballot);
@@ -240,15 +241,14 @@ impl Replica {
             .is_none_or(|at_ms| at_ms.saturating_sub(self.now.wall_ms) <= QUOTA_BURST_MS)
     }
 
-    fn is_newer_than_last_signed(&self, ballot: &Ballot) -> bool {
+    fn is_newer_than_last_signed_ballot(&self, ballot: &Ballot) -> bool {
         self.guard.is_none_or(|last| last.height_round_step() < ballot.height_round_step())
     }
 
-    /// Records a ballot (vote or proposal) signed with this replica's key. If the ballot is missing from the write-ahead
-    /// log, the replica has lost its Tendermint lock and could cast a conflicting vote, so it abstains at the ballot's
-    /// height.
+    /// Handles a vote or proposal signed with this replica's own key. If it is newer than the last one that the replica
+    /// remembers, stored state was lost, so the replica abstains at that height to avoid signing a conflicting vote.
     fn record_own_ballot(&mut self, ballot: Ballot) {
-        if self.is_newer_than_last_signed(&ballot) {
+        if self.is_newer_than_last_signed_ballot(&ballot) {
             (self.guard, self.effects.guard) = (Some(ballot), Some(ballot));
             self.abstain(
                 ballot.height,
@@ -263,8 +263,8 @@ impl Replica {
         }
     }
 
-    /// Whether the replica may vote. After a start it waits for status messages from a quorum (counting itself),
-    /// because after a disk rollback only its peers know which votes it has signed.
+    /// Returns `true` if this node may vote on the next block. After a restart it must first hear from a quorum of
+    /// validators (counting itself), who can report any of its earlier votes that its own disk has lost.
     fn may_vote(&self) -> bool {
         let count = self.chain.validators.len();
         count > 1

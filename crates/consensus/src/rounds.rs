@@ -47,8 +47,8 @@ pub enum WalEntry {
     Made(u32, Box<Block>),
     /// Expired timeout: the consensus round and its step.
     Timeout(u32, BallotStep),
-    /// Vote or proposal that this validator signed. When the log is replayed, it serves only to check that the same
-    /// ballot is signed again.
+    /// Vote or proposal that this validator signed. Crash recovery uses it to check that replaying the log produces the
+    /// same vote or proposal.
     Signed(Ballot),
 }
 
@@ -58,7 +58,8 @@ pub(crate) struct VotingRounds {
     pub(crate) host: ConsensusEffectHandler,
 }
 
-/// Keys, votes, blocks and timers that Malachite, the consensus library, reads and changes through its effects.
+/// Performs the side effects that the consensus library (Malachite) requests, such as signing votes and setting timers,
+/// and holds the state that they need.
 pub(crate) struct ConsensusEffectHandler {
     key: Arc<NodeKey>,
     federation: Digest,
@@ -69,7 +70,7 @@ pub(crate) struct ConsensusEffectHandler {
     signed: Vec<Ballot>,
     /// First validly signed ballot for each validator, round and step.
     seen: BTreeMap<(PublicKey, u32, BallotStep), SignedBallot>,
-    /// Votes and proposals with a verified signature that the replica has not collected yet.
+    /// Queue of votes and proposals whose signatures have been verified, for the replica to read.
     pub(crate) verified: Vec<SignedBallot>,
     /// Proposed blocks that this validator judged valid, by block id.
     pub(crate) blocks: BTreeMap<Digest, Block>,
@@ -136,7 +137,7 @@ impl VotingRounds {
     pub(crate) fn is_admissible_proposal(&mut self, signed: &SignedBallot, id: Digest) -> bool {
         let Ballot { height, round, step, block, validator, .. } = signed.ballot;
         (step, block) == (BallotStep::Propose, Some(id))
-            && self.host.is_within_lookahead(round)
+            && self.host.is_round_within_lookahead_limit(round)
             && self.core.get_proposer(MalachiteNewtype(height), round.into()).0 == validator
             && !self.core.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &id)
             && self.host.verify_ballot(signed)
@@ -147,8 +148,8 @@ impl VotingRounds {
         self.core.polka_certificate(round.into(), &id).is_some()
     }
 
-    /// Rebroadcasts messages that peers may have missed. Malachite's own rebroadcast timer is not used: it grows with
-    /// the round, and some certificates cancel it.
+    /// Resends consensus messages that peers may have missed. Replaces the consensus library's own resend timer, which
+    /// slows down with each round and can be cancelled.
     pub(crate) fn rebroadcast(&mut self) -> Result<(), String> {
         self.process_input(Input::TimeoutElapsed(Timeout::rebroadcast(self.core.round())))
     }
@@ -156,7 +157,7 @@ impl VotingRounds {
     pub(crate) fn apply_wal_entry(&mut self, entry: WalEntry) -> Result<(), String> {
         let signed_before = self.host.signed.len();
         self.host.has_changed = false;
-        let inputs = self.inputs_for_entry(&entry).unwrap_or_default();
+        let inputs = self.wal_entry_to_consensus_inputs(&entry).unwrap_or_default();
         inputs.into_iter().try_for_each(|input| self.process_input(input))?;
         let ConsensusEffectHandler { wal, signed, has_changed, .. } = &mut self.host;
         wal.extend(has_changed.then_some(entry));
@@ -165,7 +166,10 @@ impl VotingRounds {
     }
 
     /// Converts a write-ahead log entry to inputs for the consensus library; `None` if it is malformed or redundant.
-    fn inputs_for_entry(&mut self, entry: &WalEntry) -> Option<Vec<Input<BftContext>>> {
+    fn wal_entry_to_consensus_inputs(
+        &mut self,
+        entry: &WalEntry,
+    ) -> Option<Vec<Input<BftContext>>> {
         let (height, host) = (self.core.height(), &mut self.host);
         let count = host.validators.len();
         let of_one_round = |votes: &[SignedBallot]| {
@@ -267,7 +271,7 @@ const TIMEOUTS: [(BallotStep, TimeoutKind); 3] = [
     (BallotStep::Precommit, TimeoutKind::Precommit),
 ];
 
-fn round_and_step(timeout: Timeout) -> Option<(u32, BallotStep)> {
+fn round_and_step_of_timeout(timeout: Timeout) -> Option<(u32, BallotStep)> {
     let (step, _) = TIMEOUTS.into_iter().find(|(_, kind)| *kind == timeout.kind)?;
     Some((timeout.round.as_u32()?, step))
 }
@@ -316,10 +320,10 @@ impl ConsensusEffectHandler {
             }
             Effect::CancelAllTimeouts(_) => self.timeouts.clear(),
             Effect::CancelTimeout(timeout, _) => {
-                self.timeouts.retain(|known, _| Some(*known) != round_and_step(timeout))
+                self.timeouts.retain(|known, _| Some(*known) != round_and_step_of_timeout(timeout))
             }
             Effect::ScheduleTimeout(timeout, _) => {
-                if let Some((round, step)) = round_and_step(timeout) {
+                if let Some((round, step)) = round_and_step_of_timeout(timeout) {
                     let first_ms = if step == BallotStep::Propose {
                         PROPOSE_TIMEOUT_MS
                     } else {
@@ -386,11 +390,12 @@ impl ConsensusEffectHandler {
     }
 
     /// Whether `round` is close enough to the current consensus round for its votes to be kept.
-    fn is_within_lookahead(&self, round: u32) -> bool {
+    fn is_round_within_lookahead_limit(&self, round: u32) -> bool {
         round <= self.round.saturating_add(malachite::MAX_FUTURE_ROUND_LOOKAHEAD)
     }
 
-    /// Verifies a ballot's signature. All signatures pass through here, so this also detects equivocation.
+    /// Verifies the signature of a vote or proposal, and records evidence if its validator has also signed a
+    /// conflicting one.
     fn verify_ballot(&mut self, signed: &SignedBallot) -> bool {
         let Ballot { validator, round, step, .. } = signed.ballot;
         let first = self.seen.get(&(validator, round, step)).copied();
@@ -403,7 +408,7 @@ impl ConsensusEffectHandler {
         self.verified.push(*signed);
         match first {
             Some(first) => self.evidence.push(Equivocation(first, *signed)),
-            None if self.is_within_lookahead(round) => {
+            None if self.is_round_within_lookahead_limit(round) => {
                 _ = self.seen.insert((validator, round, step), *signed)
             }
             None => {}

@@ -141,7 +141,7 @@ pub struct BlockchainState {
     pub at_ms: i64,
     /// Validator set for the next block.
     pub validators: Vec<Validator>,
-    /// Digest of the constitution (gate configuration) that proposed patterns must have passed.
+    /// Digest of the federation's content policy (constitution), which every proposed pattern must satisfy.
     pub constitution: Digest,
     /// Governance motions that have no majority yet, oldest first.
     pub motions: Vec<PendingGovernanceMotion>,

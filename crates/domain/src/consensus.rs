@@ -30,7 +30,7 @@ use crate::federation::ProposalId;
 /// Value of the `type` field in the JSON of a signed decision (certificate).
 pub const TYPE: &str = "bizra-decision-v1";
 
-/// Counters of the consensus decisions that a standalone node has stored.
+/// Summary of the consensus decisions in a node's database: the latest height and the number of accepted patterns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConsensusDecisionCounts {
     /// Sequence number of the last decision; 0 before the first.
@@ -39,7 +39,8 @@ pub struct ConsensusDecisionCounts {
     pub patterns: u64,
 }
 
-/// An unsigned decision of a standalone node to accept a pattern proposal. Signing it yields a certificate.
+/// Record, not yet signed, that a node outside any federation has accepted a proposal to adopt a pattern (a learned
+/// text).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProposalDecision {
     height: u64,
@@ -49,8 +50,8 @@ pub struct ProposalDecision {
     validator: PublicKey,
 }
 
-/// Certificate that a standalone node accepted a pattern proposal. Untrusted until [`SignedProposalDecision::verify`] succeeds,
-/// unless [`ProposalDecision::with_verified_signature`] created it.
+/// Signed record that a node outside any federation has accepted a pattern proposal. After parsing one, call
+/// [`SignedProposalDecision::verify`] before trusting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedProposalDecision {
     decision: ProposalDecision,

@@ -242,13 +242,14 @@ impl PatternProposal {
         &self.statement
     }
 
-    /// JSON that the gates check: pattern id and content. The embedding is left out, as the gates cannot interpret it and
-    /// some components would look like credit card numbers.
-    pub fn gate_input(&self) -> Result<Vec<u8>, JsonError> {
+    /// Returns the pattern's id and text as JSON, for the content checks (gates) to scan. Omits the embedding, whose
+    /// numbers could be mistaken for credit card numbers.
+    pub fn json_for_content_checks(&self) -> Result<Vec<u8>, JsonError> {
         json::to_canonical_bytes(&json!({ "pattern_id": self.pattern_id, "content": self.content }))
     }
 
-    /// Whether harm detection flags the pattern id, which is stored even for rejected proposals.
+    /// Returns `true` if the pattern id contains harmful content, such as a secret or personal data. The id is checked
+    /// separately because it is stored even if the proposal is rejected.
     pub fn has_harmful_pattern_id(&self) -> bool {
         harm::scan_for_harm(&self.pattern_id).overall_score() > Score::ZERO
     }

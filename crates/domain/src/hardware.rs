@@ -62,17 +62,19 @@ pub const MODEL_SIZES: [u64; 7] = [
     70_000_000_000,
 ];
 
-/// Bytes per 100 parameters at 4-bit quantization, scales included (`Q4_K_M`: 4.9 bits per weight).
+/// Estimated size of a model's weights at 4-bit quantization, in bytes per 100 parameters. Based on `Q4_K_M`, which
+/// takes 4.9 bits per weight including its scale factors.
 const WEIGHT_PERCENT: u64 = 62;
-/// Bytes of KV cache per 100 parameters at full context: 2 GiB for 7 billion.
+/// Estimated KV cache size with a full context window, in bytes per 100 model parameters. This gives 2 GiB for a 7B
+/// model.
 const CACHE_PERCENT: u64 = 31;
 /// Memory that the node needs besides the model, in bytes.
 const NODE_BYTES: u64 = 256 << 20;
 /// Percentage of available memory that a model may use; the rest is left for the system.
 const SHARE_PERCENT: u64 = 90;
 
-/// Throughput of one CPU in weights per second. Measured on the in-process engine with 4-bit weights and two CPUs, and
-/// rounded down.
+/// Model weights that one CPU processes per second, used to estimate generation speed. Measured on the in-process
+/// engine with 4-bit weights and two CPUs, and rounded down.
 const WEIGHTS_PER_SECOND: f64 = 6e9;
 /// CPU count above which more CPUs do not speed up token generation, because memory bandwidth is the bottleneck.
 const PROCESSORS_MAX: f64 = 8.0;

@@ -237,13 +237,15 @@ pub struct InferenceRequest {
     /// Text that follows the part to generate, in a fill-in-the-middle request ([`InferenceRequestKind::Infill`]).
     #[serde(default)]
     pub suffix: Option<String>,
-    /// Already generated start of an interrupted answer. Set by the router, or by a federation member that requests the rest.
+    /// Text already generated for an interrupted answer, which the backend is to continue. Set by the router, or by the
+    /// peer node that sent the request.
     #[serde(default)]
     pub prefix: Option<Box<AnswerPrefix>>,
     /// Options for loading the model.
     #[serde(skip)]
     pub load: ModelLoadOptions,
-    /// Role of the prompt. An assistant prompt is a prefill, which the answer continues.
+    /// Chat role of the last message (`prompt`). If it is the assistant, the model continues that message instead of
+    /// replying to it.
     pub prompt_role: Role,
     /// Id of the tool call whose result the prompt is; only for [`Role::Tool`].
     pub call_id: Option<String>,
@@ -255,8 +257,8 @@ pub struct InferenceRequest {
     /// Whether the request must not be sent to an external backend.
     #[serde(default)]
     pub never_external: bool,
-    /// Whether the request goes to a backend outside the owner's network. If so, the result includes the hash of the
-    /// request body that was sent. Set by the router.
+    /// Whether the router is sending this request to an external backend, such as a cloud provider. If so, the result
+    /// includes the hash of the request body that was sent.
     #[serde(skip)]
     pub is_outbound: bool,
     /// Options for a backend with Anthropic's API.
@@ -290,11 +292,11 @@ pub struct InferenceRequest {
     pub model: Option<String>,
     /// Whether the request comes from a peer. Such requests are not forwarded, which prevents routing loops.
     pub is_from_peer: bool,
-    /// Salt that isolates prompt caches: only requests with the same salt share one. Set by the router; `None` for
-    /// requests of the node's owner.
+    /// Key that keeps clients' prompt caches apart: a cached prompt is reused only by requests with the same value. Set
+    /// by the router; `None` for requests of the node's owner.
     pub cache_salt: Option<String>,
-    /// Salt of the envelope's `prompt_hash`. Set by the router, or by the federation member that sent the request; `None`
-    /// if that member runs an earlier bizra version, which expects unsalted hashes.
+    /// Random salt for the prompt hash in the answer's signed envelope, so that the prompt cannot be guessed from the
+    /// hash. Set by the router or the requesting peer; `None` for an older peer, which expects unsalted hashes.
     #[serde(skip)]
     pub salt: Option<Salt>,
     /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.
@@ -302,7 +304,7 @@ pub struct InferenceRequest {
     pub session_id: Option<String>,
     /// Whether text is streamed to the caller, and so cannot be retracted. Set by the router.
     pub is_streamed: bool,
-    /// Pins the request to one backend, by its name or a member's node id.
+    /// The only backend that may serve the request, if set: a backend name, or the node id of a federation member.
     pub backend: Option<String>,
     /// Estimated difficulty of the conversation's hardest message. Using the hardest keeps an easy follow-up from being
     /// routed to a smaller model.
@@ -349,7 +351,7 @@ pub struct GenerationResult {
     pub text: String,
     /// Reasoning that preceded the text; empty unless the backend reports it.
     pub reasoning: String,
-    /// The reasoning as signed blocks, from a backend with Anthropic's API.
+    /// Signed `thinking` blocks that hold the model's reasoning, as returned by a backend with Anthropic's API.
     pub reasoning_blocks: Vec<Value>,
     /// SHA-256, in hex, of the request body sent to an external backend.
     pub sent_sha256: Option<String>,
@@ -362,8 +364,8 @@ pub struct GenerationResult {
     pub logprobs: Vec<TokenLogprobs>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
-    /// Text of each generated token, if one of the node's own engines generated output constrained by a JSON schema; see
-    /// [`check::ClaimedAnswer`].
+    /// The answer split into its tokens, for checking later which model generated it ([`check::ClaimedAnswer`]). Empty
+    /// unless one of the node's own engines generated output constrained by a JSON schema.
     pub token_texts: Vec<String>,
     /// Sampling parameters that were used, if the backend or the router added to those of the request.
     pub sampling: Option<Box<SamplingParams>>,
@@ -371,7 +373,8 @@ pub struct GenerationResult {
     pub model: String,
     /// Model name in the model server's response, if it differs from `model`.
     pub served_model: Option<String>,
-    /// Digest of the model's files, as the backend reports it (`sha256:` and hex for edge).
+    /// Digest of the model's files, as the backend reports it. For a model that the node runs itself, `sha256:`
+    /// followed by hex digits.
     pub model_digest: Option<String>,
     /// Hex SHA-256 of each safetensors file that the model was converted from.
     pub converted_from: Vec<String>,
@@ -383,7 +386,8 @@ pub struct GenerationResult {
     pub completion_tokens: usize,
     /// Whether the prompt or completion token count is an estimate, because the backend did not report it.
     pub is_estimated: bool,
-    /// Engine and build, if known. The same engine and model reproduce the text at temperature 0.
+    /// Name and build of the inference engine, if known. At temperature 0, the same engine and model reproduce the
+    /// text.
     pub engine: Option<String>,
     /// Reason why generation ended.
     pub finish_reason: FinishReason,
@@ -550,8 +554,9 @@ pub struct BackendAttempt {
     pub elapsed: Duration,
 }
 
-/// Whether the node's own engine answered at the first attempt, in which case the attempts are not worth listing.
-pub fn is_first_attempt_edge_answer(tier: Tier, attempts: &[BackendAttempt]) -> bool {
+/// Whether the request was served by the node's own engine (tier `edge`) without any retry or failover. The list of
+/// attempts is then omitted.
+pub fn is_served_by_own_engine_on_first_try(tier: Tier, attempts: &[BackendAttempt]) -> bool {
     tier == Tier::Edge && attempts.len() == 1
 }
 

@@ -25,17 +25,18 @@ use crate::rate::ClientIdentity;
 /// Usage ledger account of the node's owner, charged for clients without an API key.
 pub const OWNER: &str = "owner";
 
-/// Owner id stored with the envelopes of local callers that have no token or API key. Their usage is charged to
-/// [`OWNER`].
+/// Client id under which signed answers are stored for local callers that send neither a token nor an API key. Their
+/// usage is charged to the [`OWNER`] account.
 const ANONYMOUS: &str = "anonymous";
 
-/// Counter-account of the double-entry usage ledger: every debit to a client is credited here.
+/// Name of the account that balances the double-entry usage ledger: all usage debited to a client is credited here.
 pub const SUPPLY: &str = "supply";
 /// Name of this machine, including its model servers, in usage ledger entries.
 pub const LOCAL: &str = "local";
 /// Prefix of a federation member's name in the usage ledger, both as an account and as a serving machine.
 pub const MEMBER: &str = "member:";
-/// Sentinel day number of the ledger entries that hold the all-time usage between this node and a federation member.
+/// Special value of a usage ledger entry's `day`, which marks the entry as the all-time total between this node and one
+/// federation member.
 pub const ALL_TIME: u32 = 0;
 /// Retention period of usage ledger entries, in days.
 pub const RETENTION_DAYS: u32 = 400;
@@ -47,7 +48,8 @@ pub fn utc_days_since_epoch(now_ms: i64) -> u32 {
     u32::try_from(now_ms / DAY_MS).unwrap_or_default().max(1)
 }
 
-/// Usage ledger account of a federation member, named by the id of its transport key, which survives identity changes.
+/// Returns the name of a federation member's account in the usage ledger. The name is based on the member's network
+/// transport key, so it stays the same when the member changes its signing key.
 pub fn member_account_name(transport: NodeId) -> String {
     format!("{MEMBER}{transport}")
 }
@@ -83,7 +85,9 @@ impl UsageCounters {
             output_tokens as u128,
             engine_time.as_millis(),
         ];
-        Self::from_counters(counts.map(|count| u32::try_from(count).unwrap_or(u32::MAX).into()))
+        Self::from_counter_array(
+            counts.map(|count| u32::try_from(count).unwrap_or(u32::MAX).into()),
+        )
     }
 
     /// Tokens that count against a budget: prompt plus completion.
@@ -93,14 +97,17 @@ impl UsageCounters {
 
     /// Whether every counter is at least that of `other`.
     pub fn is_at_least(&self, other: &Self) -> bool {
-        self.to_counters().into_iter().zip(other.to_counters()).all(|(own, other)| own >= other)
+        self.to_counter_array()
+            .into_iter()
+            .zip(other.to_counter_array())
+            .all(|(own, other)| own >= other)
     }
 
-    fn to_counters(self) -> [i64; 5] {
+    fn to_counter_array(self) -> [i64; 5] {
         [self.requests, self.input_tokens, self.cached_tokens, self.output_tokens, self.engine_ms]
     }
 
-    fn from_counters(
+    fn from_counter_array(
         [requests, input_tokens, cached_tokens, output_tokens, engine_ms]: [i64; 5],
     ) -> Self {
         Self { requests, input_tokens, cached_tokens, output_tokens, engine_ms }
@@ -111,8 +118,8 @@ impl Add for UsageCounters {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self::from_counters(std::array::from_fn(|at| {
-            self.to_counters()[at].saturating_add(other.to_counters()[at])
+        Self::from_counter_array(std::array::from_fn(|at| {
+            self.to_counter_array()[at].saturating_add(other.to_counter_array()[at])
         }))
     }
 }
@@ -127,7 +134,7 @@ impl Neg for UsageCounters {
     type Output = Self;
 
     fn neg(self) -> Self {
-        Self::from_counters(self.to_counters().map(i64::saturating_neg))
+        Self::from_counter_array(self.to_counter_array().map(i64::saturating_neg))
     }
 }
 
@@ -147,11 +154,12 @@ pub struct LedgerEntry {
     pub usage: UsageCounters,
 }
 
-/// Owner id under which a client's envelopes and prompt cache are stored; `account` is its usage ledger account.
+/// Returns the id that marks stored answers and cached prompts as belonging to `client`, whose usage is charged to
+/// `account`.
 ///
-/// For an API key, the id includes part of the key's digest: a key that replaces a revoked one of the same name inherits
-/// the account, but may belong to another person.
-pub fn client_data_owner_id(client: ClientIdentity, account: &str) -> String {
+/// For an API key, the id includes part of the key's digest: a key that replaces a revoked one of the same name
+/// inherits the account, but may belong to another person.
+pub fn client_storage_id(client: ClientIdentity, account: &str) -> String {
     match client {
         ClientIdentity::Anonymous => ANONYMOUS.to_owned(),
         ClientIdentity::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
@@ -159,18 +167,19 @@ pub fn client_data_owner_id(client: ClientIdentity, account: &str) -> String {
     }
 }
 
-/// Extracts the usage ledger account from an owner id made by [`client_data_owner_id`].
-pub fn account_from_owner_id(owner: &str) -> &str {
+/// Extracts the usage ledger account from an owner id made by [`client_storage_id`].
+pub fn account_from_client_storage_id(owner: &str) -> &str {
     owner.split_once('#').map_or(owner, |(account, _)| account)
 }
 
-/// Usage charge, owner and salt of an answer: private data that is stored atomically with its envelope, but outside it.
+/// Private metadata of one answer: the usage to charge, the client that may read it, and the salt of its prompt hash.
+/// Stored in the same transaction as the answer's signed envelope, but not part of it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AnswerAttribution {
+pub struct PrivateAnswerMetadata {
     /// Usage ledger entry that charges the answer to the client's account.
     #[serde(flatten)]
     pub debit: LedgerEntry,
-    /// Id of the client that may read the envelope, made by [`client_data_owner_id`]. `None` in records of earlier versions.
+    /// Id of the client that may read the envelope, made by [`client_storage_id`]. `None` in records of earlier versions.
     pub owner: Option<String>,
     /// Salt of the answer's `prompt_hash`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

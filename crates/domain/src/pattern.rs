@@ -26,7 +26,7 @@ use crate::embedding::EmbedderId;
 use crate::name::is_ascii_identifier;
 pub use crate::pattern::confidence::Confidence;
 pub use crate::pattern::error::PatternError;
-pub use crate::pattern::record::{FeedbackSigner, Pattern, PatternConsensusAcceptance};
+pub use crate::pattern::record::{Pattern, PatternConsensusAcceptance, PerSignerFeedbackSummary};
 
 /// Prefix of a pattern id.
 const ID_PREFIX: &str = "pat_";
@@ -260,10 +260,10 @@ impl PatternDraft {
     ///
     /// # Errors
     /// None in practice: strings and integers always have a canonical form.
-    pub fn pattern_and_observation_ids(
+    pub fn pattern_and_submission_ids(
         &self,
         embedder: &EmbedderId,
-    ) -> Result<(PatternId, PatternObservationId), PatternError> {
+    ) -> Result<(PatternId, PatternSubmissionId), PatternError> {
         let said = json::to_canonical_bytes(&json!({
             "type": TYPE,
             "content": &*self.content,
@@ -273,7 +273,7 @@ impl PatternDraft {
         }))?;
         let id = PatternId(truncated_digest(&said));
         let observed = [&id.0[..], self.source.as_str().as_bytes()].concat();
-        Ok((id, PatternObservationId(truncated_digest(&observed))))
+        Ok((id, PatternSubmissionId(truncated_digest(&observed))))
     }
 }
 
@@ -286,9 +286,10 @@ pub fn normalize_unicode_and_line_ends(text: &str) -> String {
     lines.join("\n")
 }
 
-/// Id of a (pattern, source) pair, so that the same source submitting a pattern again is not counted twice.
+/// Id of one submission: a pattern together with the client or agent that submitted it. Used to avoid counting the same
+/// submitter twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct PatternObservationId(pub [u8; 16]);
+pub struct PatternSubmissionId(pub [u8; 16]);
 
 fn truncated_digest(bytes: &[u8]) -> [u8; 16] {
     let mut half = [0; 16];

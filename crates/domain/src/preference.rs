@@ -17,8 +17,8 @@ mod tests;
 
 pub use choice::{InvalidPreference, PreferenceKind, PreferenceSetting, ValidatedPreference};
 pub use profile::{
-    ForgetScope, InvalidStoredProfile, PreferenceLimitError, PreferenceObservationResult,
-    PreferenceProfile, PreferenceProfileChange, PreferenceWithConfidence,
+    InvalidStoredProfile, PreferenceLimitError, PreferenceObservationResult, PreferenceProfile,
+    PreferenceProfileChange, PreferenceWithConfidence, PreferencesToDelete,
 };
 pub use render::{RenderedPreferences, append_preferences};
 

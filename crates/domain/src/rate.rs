@@ -11,13 +11,14 @@ pub enum ClientIdentity {
     V4(u32),
     /// The first 64 bits of an IPv6 address.
     V6(u64),
-    /// A program on this machine that presents neither the owner's token nor an API key.
+    /// A local client that sent no credentials: neither the node owner's token nor an API key.
     Anonymous,
-    /// The holder of an API key, from any address: the first half of the key's digest.
+    /// A client authenticated by an API key, identified by the first 16 bytes of the key's hash, whatever its IP
+    /// address.
     Key([u8; 16]),
-    /// Another member of the federation, by its transport key.
+    /// Another node in the federation, identified by its node id.
     Member(bizra_proof::id::NodeId),
-    /// A WebAssembly agent of this node, by its space-padded name.
+    /// A WebAssembly agent running on this node, identified by its name, padded with spaces to 24 bytes.
     Agent([u8; 24]),
 }
 
@@ -57,8 +58,8 @@ impl TokenBucketParams {
     }
 }
 
-/// Time at which a bucket is full again, in nanoseconds of the caller's clock (the "theoretical arrival time" of the
-/// generic cell rate algorithm, ITU-T I.371). Zero is a full bucket.
+/// State of a token bucket, stored as the time at which it will be full again, in nanoseconds; zero means full. This is
+/// the "theoretical arrival time" of the generic cell rate algorithm (ITU-T I.371).
 type BucketFullAtNs = u64;
 
 /// Token buckets of all clients: each client has one bucket for each of `KINDS` separate rate limits.
@@ -127,8 +128,8 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
     }
 }
 
-/// Checks that `full_at_ns`, the time at which the token bucket would be full again, is within the burst allowance;
-/// otherwise returns the time to wait.
+/// Checks that a token bucket is not overdrawn: `full_at_ns`, the time at which it would be full again, must be at most
+/// one complete refill away. Otherwise returns the time to wait.
 fn check_burst_allowance(
     full_at_ns: u64,
     rule: TokenBucketParams,

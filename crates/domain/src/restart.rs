@@ -96,7 +96,7 @@ pub enum SupervisorAction {
     },
     /// Every child has started, or has failed so often that it is only retried periodically. Emitted once per group.
     Ready,
-    /// Every child of the supervision group has exited; no further effects follow.
+    /// Every child of the supervision group has exited. This is always the last action.
     Ended(GroupExitReason),
 }
 
@@ -130,7 +130,7 @@ struct ChildRestartState {
     /// Whether the child was restarted from [`ChildState::Failed`] and has not yet run stably. One more failure returns
     /// it to that state.
     on_probation: bool,
-    /// Whether the child's first start is pending until the preceding children have started.
+    /// Whether the child is waiting for its first start, which happens only after all children before it have started.
     in_order: bool,
     /// Whether the child is queued to be stopped in the ordered shutdown.
     must_stop: bool,
@@ -231,11 +231,11 @@ impl RestartStateMachine {
             }
             SupervisionGroupEvent::Shutdown => self.begin_termination(GroupExitReason::Shutdown),
         }
-        self.emit_pending_effects(&mut effects);
+        self.emit_pending_stops_and_starts(&mut effects);
         effects
     }
 
-    fn child_at_generation(
+    fn child_if_generation_matches(
         &mut self,
         child: usize,
         generation: u64,
@@ -244,7 +244,7 @@ impl RestartStateMachine {
     }
 
     fn on_child_started(&mut self, now: Duration, child: usize, generation: u64) {
-        if let Some(slot) = self.child_at_generation(child, generation)
+        if let Some(slot) = self.child_if_generation_matches(child, generation)
             && slot.state == ChildState::Starting
         {
             slot.state = ChildState::Running { since: now };
@@ -254,7 +254,7 @@ impl RestartStateMachine {
     }
 
     fn on_restart_delay_elapsed(&mut self, child: usize, generation: u64) {
-        if let Some(slot) = self.child_at_generation(child, generation) {
+        if let Some(slot) = self.child_if_generation_matches(child, generation) {
             match slot.state {
                 ChildState::BackingOff => slot.state = ChildState::Idle,
                 ChildState::Failed => {
@@ -276,7 +276,8 @@ impl RestartStateMachine {
     ) {
         let is_ending = self.is_stopping_or_stopped();
         let stable = self.rules.backoff.stable;
-        let Some(slot) = self.child_at_generation(child, generation).filter(|slot| slot.is_alive())
+        let Some(slot) =
+            self.child_if_generation_matches(child, generation).filter(|slot| slot.is_alive())
         else {
             return;
         };
@@ -358,7 +359,7 @@ impl RestartStateMachine {
     }
 
     /// Emits the pending stop and start commands: children stop one at a time in reverse order, then start in order.
-    fn emit_pending_effects(&mut self, effects: &mut Vec<SupervisorAction>) {
+    fn emit_pending_stops_and_starts(&mut self, effects: &mut Vec<SupervisorAction>) {
         let is_stopping = self.slots.iter().any(|slot| slot.state == ChildState::Stopping);
         let next = self.slots.iter().rposition(|slot| slot.must_stop && slot.is_alive());
         if let (false, Some(child)) = (is_stopping, next) {

@@ -15,7 +15,7 @@ pub fn engine_id() -> &'static str {
     })
 }
 
-/// Whether `id` identifies the built-in engine, of any build.
+/// Whether the engine id `id` names this project's own CPU inference engine (in any version), as opposed to llama.cpp.
 #[must_use]
 pub fn is_built_in_engine_id(id: &str) -> bool {
     id.starts_with(ENGINE_NAME)

@@ -8,13 +8,15 @@ mod recovery;
 use std::ops::Range;
 
 use bizra_domain::inference::InferenceRequest;
-use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence, allows_unusual_tokens};
+use bizra_domain::inference::check::{
+    ClaimedAnswer, ModelCheckEvidence, risks_non_canonical_tokenization,
+};
 pub use built_in::check_model_generated_answer;
 pub use recovery::SENTINEL;
 
 use crate::check::likelihood::{TokenWithCandidates, could_sample_token, log_likelihood_ratio};
-use crate::check::recovery::{RecoveredToken, recover_generated_tokens};
-use crate::constraint::UnconstrainedStringDetector;
+use crate::check::recovery::{InferredAnswerToken, infer_generated_tokens_from_text};
+use crate::constraint::JsonFreeTextDetector;
 use crate::sampler::Candidate;
 
 /// A token with its text.
@@ -22,14 +24,16 @@ use crate::sampler::Candidate;
 pub struct TokenPiece {
     /// Token id.
     pub id: u32,
-    /// UTF-8 bytes, which may end inside a character. In a prediction, empty for a control token.
+    /// Text of the token as UTF-8 bytes, which may end inside a character. Empty for a predicted control token.
     pub bytes: Vec<u8>,
 }
 
-/// The likeliest tokens at one position, the likeliest first, each with its logit after the bias and the penalties.
+/// The model's most likely next tokens at one position, each with its logit (after logit bias and repetition
+/// penalties), in descending order.
 pub type TopTokenLogits = Vec<(TokenPiece, f32)>;
 
-/// A model that has processed a prompt, and computes the next-token logits at each position of a given answer.
+/// Model interface for teacher forcing: feeds an existing answer to a model that has already processed the prompt, and
+/// returns the next-token logits at each position of that answer.
 pub trait TeacherForcing {
     /// Error of the inference engine that runs the model.
     type Error;
@@ -49,36 +53,41 @@ pub trait TeacherForcing {
     ) -> impl Future<Output = Result<Vec<TopTokenLogits>, Self::Error>>;
 }
 
-/// The text that a model is claimed to have generated, with any markup around its reasoning and tool calls.
+/// Raw model output to verify: the answer's text, including any chat template markup around its reasoning and tool
+/// calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AnswerTextWithMarkup {
-    /// Parts of the answer that are tokenized separately: the whole text, or the text of each token that was reported with it.
+pub struct RawAnswerText {
+    /// The answer's text, split into parts that are tokenized separately: one part per token if the generating engine
+    /// reported its tokens, otherwise a single part.
     pieces: Vec<String>,
-    /// Whether `pieces` are the token texts that were reported with the answer, so that no other tokenization is tried.
+    /// Whether the generating engine reported the token boundaries in `pieces`, so that they need not be searched for.
     is_tokenized: bool,
-    /// Byte ranges that were rebuilt with the chat template, and may differ from what the model wrote.
+    /// Byte ranges of the answer text that were reconstructed with the chat template, and so may differ from the
+    /// model's actual output.
     rebuilt: Vec<Range<usize>>,
     end: AnswerEndKind,
 }
 
-/// Way in which the text of an answer ends.
+/// Kind of ending of an answer's text, which determines how its last tokens are checked against the model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum AnswerEndKind {
     /// The answer ends with a complete token, because generation reached a length limit.
     #[default]
     Limit,
-    /// The answer ends with an end-of-generation token, which is checked like its other tokens.
+    /// The model ended the answer with an end-of-generation (EOS) token, so that token is checked too.
     EndToken,
     /// The answer may end in the middle of a token, cut off at a stop sequence or an incomplete UTF-8 character.
     Cut,
     /// The generated text ends at this byte offset; the rest was added by the chat template.
     At(usize),
-    /// The checkable text ends at the first U+FFFD, because the invalid UTF-8 bytes that it replaced are lost.
+    /// The answer contains U+FFFD in place of invalid UTF-8. The original bytes are lost, so only the text before it
+    /// can be checked.
     Undecodable,
 }
 
-impl AnswerTextWithMarkup {
-    /// Returns the raw text of an answer without separate reasoning, and without tool calls unless one was forced.
+impl RawAnswerText {
+    /// Builds the text to verify from a plain answer: one with no separate reasoning, and no tool call other than one
+    /// that the request forced.
     pub fn from_text(request: &InferenceRequest, answer: &ClaimedAnswer) -> Self {
         if request.is_constrained() {
             return Self {
@@ -99,8 +108,8 @@ impl AnswerTextWithMarkup {
         Self { pieces: vec![text.to_owned()], end, ..Self::default() }
     }
 
-    /// Returns the raw text of an answer with reasoning or tool calls, from `rendered`: the chat template's rendering of
-    /// that answer, from the end of the prompt. `None` if the template left out a part of the answer.
+    /// Builds the text to verify from an answer with reasoning or tool calls. `rendered` is that answer as formatted by
+    /// the chat template, without the prompt. Returns `None` if the template omitted part of the answer.
     pub fn from_rendered(rendered: &str, answer: &ClaimedAnswer) -> Option<Self> {
         let (mut rebuilt, mut end) = (Vec::new(), 0);
         for verbatim in
@@ -130,27 +139,30 @@ impl AnswerTextWithMarkup {
     }
 }
 
-/// The tokens recovered from an answer, each with the model's top logits at its position.
+/// Result of running a model over an existing answer (teacher forcing): the answer's tokens, each with the model's top
+/// logits at its position.
 #[derive(Clone, Debug)]
-pub struct TeacherForcedAnswer {
-    tokens: Vec<RecoveredToken>,
+pub struct AnswerTokensWithLogits {
+    tokens: Vec<InferredAnswerToken>,
     is_complete: bool,
 }
 
-/// Runs `model` over `raw`, the answer to `request`, to recover the answer's tokens and the top logits at each position.
+/// Runs `model` over the existing answer `raw` to `request` (teacher forcing). Returns the tokens that the answer was
+/// most likely generated as, each with the model's top logits at its position.
 ///
 /// # Errors
 /// If `model` fails to tokenize the answer or to compute its logits.
 pub async fn teacher_force_answer<M: TeacherForcing>(
     model: &mut M,
     request: &InferenceRequest,
-    raw: &AnswerTextWithMarkup,
-) -> Result<TeacherForcedAnswer, M::Error> {
-    let (tokens, is_complete) = recover_generated_tokens(model, raw, &request.sampling).await?;
-    Ok(TeacherForcedAnswer { tokens, is_complete })
+    raw: &RawAnswerText,
+) -> Result<AnswerTokensWithLogits, M::Error> {
+    let (tokens, is_complete) =
+        infer_generated_tokens_from_text(model, raw, &request.sampling).await?;
+    Ok(AnswerTokensWithLogits { tokens, is_complete })
 }
 
-impl TeacherForcedAnswer {
+impl AnswerTokensWithLogits {
     /// Computes the statistical evidence on whether the model generated `answer`. `prompt_tokens` is the prompt's length
     /// as tokenized for this check. Takes about 0.3 ms per token.
     pub fn into_evidence(
@@ -159,17 +171,16 @@ impl TeacherForcedAnswer {
         answer: &ClaimedAnswer,
         prompt_tokens: usize,
     ) -> ModelCheckEvidence {
-        let forced = request.forced_call_as_structured_output();
+        let forced = request.required_tool_call_to_structured_output();
         let format = forced.as_ref().unwrap_or(request).format.as_deref();
-        let mut detector = format.and_then(UnconstrainedStringDetector::new);
+        let mut detector = format.and_then(JsonFreeTextDetector::new);
         if let (Some(detector), Some(prefix)) = (&mut detector, &request.prefix) {
             detector.consume_bytes(prefix.text.as_bytes());
         }
-        let score = |it: RecoveredToken| {
+        let score = |it: InferredAnswerToken| {
             let is_free = detector.as_mut().is_some_and(|detector| {
-                let is_free = detector.allows_all_as_string_content(
-                    it.plausible.iter().map(|piece| &piece.bytes[..]),
-                );
+                let is_free = detector
+                    .accepts_all_as_free_text(it.plausible.iter().map(|piece| &piece.bytes[..]));
                 detector.consume_bytes(&it.piece.bytes);
                 is_free
             });
@@ -193,7 +204,7 @@ impl TeacherForcedAnswer {
             log_likelihood_ratio,
             discrepancy,
             is_complete: self.is_complete,
-            has_ambiguous_tokens: allows_unusual_tokens(&request.sampling),
+            has_ambiguous_tokens: risks_non_canonical_tokenization(&request.sampling),
             // A writer does not count the start of a continued answer as prompt.
             has_same_prompt: request.prefix.is_some()
                 || answer.prompt_tokens.is_none_or(|it| it == prompt_tokens),

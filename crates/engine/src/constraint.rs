@@ -72,21 +72,23 @@ fn compile_grammar_matcher(
     Ok(Matcher::new(Ok(parser.map_err(|error| format!("{error:#}"))?)))
 }
 
-/// Follows structured output byte by byte, to find the positions at which no engine's grammar would have constrained sampling.
+/// Parser that tracks a structured output (JSON) answer, to find the positions where the grammar did not restrict
+/// sampling. Only tokens at those positions show which model generated the answer.
 ///
 /// Grammars for the same schema differ in whitespace and escapes, so only the inside of a string qualifies.
-pub(super) struct UnconstrainedStringDetector(Matcher);
+pub(super) struct JsonFreeTextDetector(Matcher);
 
-impl UnconstrainedStringDetector {
-    /// Starts at the beginning of an answer; `None` if `format` cannot be compiled.
+impl JsonFreeTextDetector {
+    /// Creates a detector positioned at the start of an answer in `format`; `None` if `format` cannot be compiled.
     pub(super) fn new(format: &StructuredOutputFormat) -> Option<Self> {
         let mut factory = ParserFactory::new_simple(&ApproximateTokEnv::single_byte_env()).ok()?;
         factory.quiet();
         compile_grammar_matcher(&factory, format, true).ok().map(Self)
     }
 
-    /// Whether each of `continuations` may come next, as part of a string that no pattern restricts.
-    pub(super) fn allows_all_as_string_content<'c>(
+    /// Whether the parser is inside a free-text JSON string, where the grammar accepts each of `continuations` (the
+    /// bytes of candidate tokens) as plain characters.
+    pub(super) fn accepts_all_as_free_text<'c>(
         &mut self,
         continuations: impl Iterator<Item = &'c [u8]>,
     ) -> bool {

@@ -8,7 +8,7 @@ use crate::model::ModelSource;
 pub const DEMO_NOTE: &str = "a demo model of a few megabytes: it only shows that inference works and \
     its output is meaningless; specify a real GGUF file with --model or inference.edge.model";
 
-/// GGUF bytes of the demo model. A static, because each use of a constant may duplicate it in the binary.
+/// Contents of the embedded demo model's GGUF file. Declared `static` so that the binary holds only one copy.
 static BYTES: [u8; include_bytes!("../../../models/bizra-demo.gguf").len()] =
     *include_bytes!("../../../models/bizra-demo.gguf");
 

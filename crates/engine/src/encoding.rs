@@ -64,8 +64,8 @@ pub(super) mod token_type {
     pub(in super::super) const BYTE: i64 = 6;
 }
 
-/// Algorithm and tables for tokenizing plain text. Some vocabularies lack tokens for bytes unseen in training:
-/// SentencePiece maps such a byte to the unknown token if there is one; otherwise it is dropped.
+/// Tokenization algorithm (byte-level BPE or SentencePiece) with its lookup tables. A byte that has no token is
+/// dropped, unless a SentencePiece vocabulary has an unknown token to use for it.
 #[derive(Debug)]
 pub(super) enum TokenizerModel {
     BytePair {

@@ -55,7 +55,7 @@ pub fn generate(
     should_stop: &dyn Fn() -> bool,
 ) -> Result<GenerationResult, BackendError> {
     let started = Instant::now();
-    let forced = request.forced_call_as_structured_output();
+    let forced = request.required_tool_call_to_structured_output();
     let is_call = forced.is_some();
     let request = forced.as_ref().unwrap_or(request);
     // The text of a forced tool call is not streamed.
@@ -110,7 +110,7 @@ pub fn generate(
     };
     let mut logprobs = Vec::new();
     if has_prompt {
-        let skipped = usize::from(vocabulary.has_added_bos(&prompt, &request.prompt));
+        let skipped = usize::from(vocabulary.starts_with_auto_added_bos(&prompt, &request.prompt));
         if let (0, Some(first)) = (skipped, prompt.first()) {
             // The first token has no context, and so no log probability.
             let bytes = vocabulary.token_bytes(*first).to_vec();

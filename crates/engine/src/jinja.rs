@@ -17,15 +17,16 @@ use minijinja_contrib::pycompat::unknown_method_callback as python_method;
 /// use a few thousand, plus one per 64 bytes of prompt that they process.
 const FUEL: u64 = 1 << 20;
 
-/// Offset added to the visible ASCII characters of untrusted message text, to tell them from template text in rendered
-/// output. It shifts them to the last private-use code points, which no known font or text uses.
+/// Code point offset that shifts the ASCII characters of chat messages into a Unicode private-use range during
+/// rendering. This distinguishes untrusted message text from the template's own text in the output.
 const ESCAPE_OFFSET: u32 = 0x10_ff00;
 
-/// Name of the filter that marks a template literal as safe.
+/// Name of the Jinja filter that marks a string literal in a chat template as trusted, so that it is not escaped like
+/// message text.
 const LITERAL_FILTER: &str = "template_literal";
 
-/// Tags around a model's reasoning. They are never escaped, so messages may contain them: templates search for them,
-/// also in macro output, to strip the reasoning of earlier turns.
+/// Tags that enclose a model's reasoning. Unlike other message text they are not escaped, because chat templates search
+/// for them to remove the reasoning from earlier turns.
 pub(super) const REASONING_TAGS: [&str; 2] = ["<think>", "</think>"];
 
 /// Creates a Jinja environment with the template `source` registered as `name`.
@@ -126,8 +127,8 @@ fn write_value_escaping_untrusted(
     out.write_str(&if is_ours { text } else { escape_message_text(&text) }).map_err(Error::from)
 }
 
-/// Calls a Python method on `value`. Methods of a safe (trusted template) string return safe strings, with their
-/// arguments escaped.
+/// Implements Python methods such as `strip` for chat templates. If `value` is trusted template text, the result stays
+/// trusted, and untrusted arguments are escaped.
 fn call_python_method(
     state: &mut State<'_, '_>,
     value: &Value,
@@ -175,8 +176,8 @@ fn to_json(value: &Value, _layout: Rest<ValueOrKwargs>) -> Result<String, Error>
         .map_err(|error| Error::new(ErrorKind::BadSerialization, error.to_string()))
 }
 
-/// Rewrites `source` so that its string literals are marked safe, and turns the `generation` tags (used for training
-/// masks) into no-ops.
+/// Rewrites a chat template before compilation: marks its string literals as trusted text, and disables the `{%
+/// generation %}` tags, which only matter for training.
 fn preprocess_template(source: &str) -> String {
     let mut out = String::with_capacity(2 * source.len());
     let mut rest = source;
@@ -194,7 +195,7 @@ fn preprocess_template(source: &str) -> String {
             b'%' if starts_with_block_tag(code, "endgeneration") => {
                 copy_renamed_tag("endgeneration", "endif", code, &mut out)
             }
-            _ => mark_tag_literals_safe(code, &mut out),
+            _ => copy_tag_marking_literals_trusted(code, &mut out),
         };
     }
     out.push_str(rest);
@@ -230,8 +231,9 @@ fn copy_renamed_tag<'s>(name: &str, new_name: &str, code: &'s str, out: &mut Str
     copy_through_delimiter("%}", after, out)
 }
 
-/// Copies one `{{ ... }}` or `{% ... %}` with its literals marked safe, and returns the rest.
-fn mark_tag_literals_safe<'s>(code: &'s str, out: &mut String) -> &'s str {
+/// Copies one Jinja tag (`{{ ... }}` or `{% ... %}`) from `code` to `out`, marking its string literals as trusted text.
+/// Returns the source after the tag.
+fn copy_tag_marking_literals_trusted<'s>(code: &'s str, out: &mut String) -> &'s str {
     let bytes = code.as_bytes();
     let is_block = bytes[1] == b'%';
     let (mut copied, mut at, mut depth) = (0, 2, 0_usize);

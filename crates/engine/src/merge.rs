@@ -28,8 +28,8 @@ pub struct MergeRule {
 
 const NONE: usize = usize::MAX;
 
-/// Pair of adjacent symbols in the BPE merge queue. It is stale if either symbol has grown since, which is detected
-/// through `len`.
+/// Entry of the BPE priority queue: a pair of adjacent symbols that can be merged. Skipped if their combined length no
+/// longer equals `len`, because one of them has been merged since.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct MergeCandidate {
     rank: u64,

@@ -255,8 +255,8 @@ impl EdgeModel {
         encode(segments)
     }
 
-    /// Returns the number of prompt tokens that belong to the partial answer that the request resumes; 0 if there is
-    /// none. `total_tokens` is the length of [`Self::prompt_tokens`].
+    /// Counts the tokens of the partial answer that is appended to the prompt when `request` resumes an interrupted
+    /// generation; 0 for other requests. `total_tokens` is the length of [`Self::prompt_tokens`].
     #[must_use]
     pub fn count_resumed_answer_tokens(
         &self,
@@ -325,9 +325,10 @@ pub fn compute_legacy_model_digest(source: &ModelSource) -> Result<String, LoadE
     Ok(format!("blake3:{hash}"))
 }
 
-/// Hyperparameters, vocabulary and chat template from a header that the built-in engine can run.
+/// Validated contents of a GGUF header (hyperparameters, vocabulary and chat template) of a model that the built-in
+/// engine supports.
 #[derive(Debug)]
-pub(crate) struct SupportedModelHeader {
+pub(crate) struct ValidatedModelHeader {
     pub(crate) shape: Hyperparameters,
     vocabulary: Vocabulary,
     /// `None` if the file has no chat template. An unusable template only disables chat.
@@ -339,7 +340,7 @@ pub(crate) struct SupportedModelHeader {
 ///
 /// # Errors
 /// See [`LoadErrorKind`].
-pub(crate) fn validate_header(header: &GgufHeader) -> Result<SupportedModelHeader, LoadErrorKind> {
+pub(crate) fn validate_header(header: &GgufHeader) -> Result<ValidatedModelHeader, LoadErrorKind> {
     let metadata = GgufMetadata(&header.metadata);
     // Check the architecture first: an unknown tokenizer usually belongs to one, which is the clearer error.
     read_supported_architecture(metadata)?;
@@ -348,7 +349,7 @@ pub(crate) fn validate_header(header: &GgufHeader) -> Result<SupportedModelHeade
     let template = metadata
         .get_str("tokenizer.chat_template")?
         .map(|source| ChatTemplate::new(source, &vocabulary.bos_text, &vocabulary.eos_text));
-    Ok(SupportedModelHeader { shape, vocabulary, template: template.transpose() })
+    Ok(ValidatedModelHeader { shape, vocabulary, template: template.transpose() })
 }
 
 fn load_from_model_bytes(
@@ -357,7 +358,7 @@ fn load_from_model_bytes(
 ) -> Result<EdgeModel, LoadErrorKind> {
     let header = content.header()?;
     let metadata = GgufMetadata(&header.metadata);
-    let SupportedModelHeader { shape, vocabulary, template } = validate_header(&header)?;
+    let ValidatedModelHeader { shape, vocabulary, template } = validate_header(&header)?;
     if let Err(error) = &template {
         warn!(model = fallback_name, %error, "unusable chat template; this model supports only text completion");
     }

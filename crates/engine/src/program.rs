@@ -37,7 +37,7 @@ use crate::model::{EdgeModel, ModelSource};
 use crate::peek::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::{build_id, threads};
 
-/// First command-line argument that makes the binary run as an engine.
+/// First command-line argument that starts this binary as an inference engine child process.
 const ENGINE_ARGUMENT: &str = "built-in-engine";
 
 /// Engine subcommand that reads the headers of model files.
@@ -87,7 +87,7 @@ pub struct EngineRequest<R, A> {
     pub request: R,
     /// Context and prefill limits.
     pub limits: GenerateLimits,
-    /// Existing answer to score against the model; `None` to generate a new answer.
+    /// Existing answer to check for whether this model generated it; `None` to generate a new answer.
     pub answer: Option<A>,
     /// Request time in Unix milliseconds, for chat templates that print the date.
     pub now_ms: i64,
@@ -116,8 +116,8 @@ pub fn run_as_engine_if_requested(args: impl IntoIterator<Item = OsString>) -> O
     })
 }
 
-/// Sets the executable and leading arguments for starting engines. That command must pass the remaining arguments to
-/// [`run_as_engine_if_requested`]. Only the first call has an effect.
+/// Sets the executable and leading arguments with which inference engine child processes are started. That command must
+/// pass the remaining arguments to [`run_as_engine_if_requested`]. Only the first call has an effect.
 pub fn set_engine_command(program: Vec<OsString>) {
     if !program.is_empty() {
         let _ = ENGINE_COMMAND.set(program);

@@ -15,8 +15,8 @@ use candle_core::{Device, Module, Tensor};
 
 use crate::threads::{parallel_for_each, thread_count};
 
-/// Minimum batch size, in tokens, at which the weight matrix is dequantized to `f32` before multiplying. That breaks
-/// even at 4 tokens and is eight times as fast at 31.
+/// Minimum batch size, in tokens, for dequantizing the weight matrix to `f32` before multiplying. Dequantizing first is
+/// as fast as the quantized product at 4 tokens, and eight times as fast at 31.
 const DEQUANTIZE_TOKENS_MIN: usize = 5;
 
 /// Maximum elements dequantized at a time: 16 MiB as `f32`.
@@ -25,7 +25,8 @@ const DEQUANTIZE_ELEMENTS_MAX: usize = 4 << 20;
 /// Minimum elements worth dequantizing in parallel: about 0.1 ms of work.
 const PARALLEL_ELEMENTS_MIN: usize = 1 << 18;
 
-/// Row chunks per thread and matrix, so that other threads can take over the work of a delayed one.
+/// Number of work chunks per thread into which a matrix's rows are split, so that idle threads can take over from a
+/// slow one.
 const PARTS_PER_THREAD: usize = 4;
 
 /// Tile size of candle's batched matrix kernels: a matrix's width and row count must be multiples of these.

@@ -25,7 +25,7 @@ pub struct Candidate {
     pub logit: f32,
 }
 
-/// The random numbers in [0, 1) that llama.cpp draws for a seed.
+/// Random number generator that reproduces llama.cpp's sequence of uniform numbers in [0, 1) for a given seed.
 #[derive(Clone, Debug)]
 pub(crate) struct LlamaCppUniformRng(Mt);
 

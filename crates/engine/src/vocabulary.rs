@@ -58,8 +58,8 @@ const EOG_KEYS: [&str; 6] = [
 pub struct PromptSegment<'t> {
     /// Text of the segment.
     pub text: &'t str,
-    /// Whether control tokens in the text are parsed. Must be false for visible ASCII from a user, who could otherwise
-    /// end the turn and impersonate the system.
+    /// Whether control tokens such as `<|im_end|>` in the text are recognized as such. Must be false for user input,
+    /// which could otherwise forge a system message.
     pub is_trusted: bool,
 }
 
@@ -174,7 +174,7 @@ impl Vocabulary {
 
     /// Whether `tokens`, the encoding of `text`, start with a BOS token that `text` itself does not contain.
     #[must_use]
-    pub fn has_added_bos(&self, tokens: &[u32], text: &str) -> bool {
+    pub fn starts_with_auto_added_bos(&self, tokens: &[u32], text: &str) -> bool {
         self.bos.is_some()
             && tokens.first().copied() == self.bos
             && !text.starts_with(&self.bos_text)

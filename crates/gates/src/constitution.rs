@@ -30,8 +30,7 @@ pub struct Constitution {
     digest: Digest,
     /// Enforcement mode of every gate, indexed by profile and gate.
     enforcements: [[Enforcement; Gate::ALL.len()]; GateProfile::ALL.len()],
-    /// Cached Ihsan (quality) score, per gate profile, of content that is only known to be harmless; see
-    /// [`Constitution::safety_only_ihsan_score`].
+    /// Precomputed Ihsan (quality) score, per gate profile, for content that has no metadata and no detected harm.
     safety_only_scores: [Option<Score>; GateProfile::ALL.len()],
 }
 
@@ -95,7 +94,7 @@ impl Constitution {
         });
         let harmless = GateProfile::ALL.map(|profile| {
             let terms = document.profiles.settings(profile);
-            ihsan::safety_only_assessment()
+            ihsan::assessment_for_harmless_content()
                 .score_if_enough_verified(&terms.must_verify, terms.coverage_min)
                 .ok()
         });
@@ -148,14 +147,14 @@ impl Constitution {
         self.enforcements[profile as usize][gate as usize]
     }
 
-    /// Ihsan (quality) score of content about which nothing is known except that no harm was detected. `None` if
-    /// `profile` requires more dimensions than safety to be verified.
-    pub fn safety_only_ihsan_score(&self, profile: GateProfile) -> Option<Score> {
+    /// Returns the precomputed Ihsan (quality) score for content that has no metadata and no detected harm, so that
+    /// only its safety can be rated. `None` if `profile` does not accept a score based on safety alone.
+    pub fn quality_score_for_harmless_content(&self, profile: GateProfile) -> Option<Score> {
         self.safety_only_scores[profile as usize]
     }
 
-    /// Returns the penalties that the sender incurs when its content fails `gate` under `profile`. Only strict rules
-    /// penalize; the others warn or count.
+    /// Returns the penalties, such as a loss of trust, for a sender whose content fails the check `gate` in the gate
+    /// set `profile`. Only rules with strict enforcement impose penalties.
     pub fn penalties(&self, profile: GateProfile, gate: Gate) -> impl Iterator<Item = Penalty> {
         let judged = rule_target(profile).zip(rule_metric_for_gate(gate));
         self.rules()
@@ -165,9 +164,9 @@ impl Constitution {
             .map(|rule| rule.penalty)
     }
 
-    /// Returns the first strict quorum rule that is violated if a proposal gets `votes` votes from `validators`
-    /// validators.
-    pub fn violated_quorum_rule(
+    /// Returns the first enforced (strict) rule on the minimum share of votes that `votes` out of `validators` does not
+    /// satisfy; `None` if there are enough votes.
+    pub fn first_violated_quorum_rule(
         &self,
         votes: usize,
         validators: usize,

@@ -25,8 +25,7 @@ pub use crate::gate::run::{run, run_gates_timed};
 use crate::harm::{self, HarmReport};
 use crate::ihsan::contract::OutputConstraint;
 use crate::ihsan::{
-    self, IhsanAssessment, ProvenanceResolutionCounts, ResourceUsageAndLimit,
-    TooFewVerifiedDimensions,
+    self, IhsanAssessment, ParentEnvelopeCounts, ResourceUsageAndLimit, TooFewVerifiedDimensions,
 };
 use crate::profile::Gate;
 use crate::score::{Score, ScoreSource};
@@ -85,7 +84,7 @@ pub struct ContentMetadata {
     /// Resource budgets and usage for generating the content.
     pub budgets: Vec<ResourceUsageAndLimit>,
     /// Number of parent envelopes that the content cites, and how many of them this node has.
-    pub provenance: Option<ProvenanceResolutionCounts>,
+    pub provenance: Option<ParentEnvelopeCounts>,
     /// Number of recent responses from each model provider, including this response; measures how evenly work is
     /// spread.
     pub provider_counts: Vec<u64>,
@@ -93,8 +92,8 @@ pub struct ContentMetadata {
     pub sender: Option<PublicKey>,
     /// Action that would be taken on the content, which the FATE policy check evaluates.
     pub action: Option<FateProposedAction>,
-    /// Secrets that already occur in the conversation, and so do not block a completion. A secret of several words is
-    /// represented by its longest word.
+    /// Secrets that the prompt or chat history already contains; a completion that repeats one is not blocked. A secret
+    /// of several words is stored as its longest word.
     pub secrets_already_in_conversation: Vec<String>,
     /// Whether the content is a model's reasoning text. Reasoning is rejected only if malformed; other gates merely
     /// warn.
@@ -215,8 +214,8 @@ pub enum GateEvidence {
 }
 
 impl GateEvidence {
-    /// Whether the evidence itself, rather than the score, is the reason for a rejection.
-    fn is_rejection_reason(&self) -> bool {
+    /// Whether this evidence explains a rejection without a score, as a format error or a blocked sender does.
+    fn explains_rejection_without_score(&self) -> bool {
         match self {
             Self::Fault(_)
             | Self::Reputation(_)
@@ -239,7 +238,7 @@ impl Serialize for GateEvidence {
             }
             Self::Harm(harm) | Self::Veto(harm) => harm.to_evidence_json().serialize(serializer),
             Self::Ihsan(assessment, _) => assessment.serialize(serializer),
-            Self::Safety => ihsan::safety_only_assessment().serialize(serializer),
+            Self::Safety => ihsan::assessment_for_harmless_content().serialize(serializer),
             Self::Snr(snr) => snr.to_evidence_json().serialize(serializer),
             Self::Fate(certificate) => certificate.to_json().serialize(serializer),
             Self::Meaning(reading) => reading.serialize(serializer),

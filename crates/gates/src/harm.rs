@@ -35,12 +35,12 @@ pub const FINDINGS_MAX: usize = 16;
 /// Maximum number of distinct e-mail addresses and phone numbers tracked per text; more do not raise the harm score.
 const CONTACTS_MAX: usize = 16;
 
-/// Harm score in percent per distinct e-mail address or phone number. A letter may name up to seven people (28 %);
-/// eight or more indicate a contact list.
+/// Harm score, in percent, added for each distinct e-mail address or phone number. Seven (28 %) still pass the default
+/// limit; eight or more suggest a leaked contact list.
 const CONTACT_WEIGHT: u8 = 4;
 
-/// Maximum number of e-mail addresses that add to the harm score, so that they alone never fail the gate. Changelogs
-/// and author lists have hundreds, whereas a contact list also has phone numbers.
+/// Maximum number of e-mail addresses counted toward the harm score. The cap lets changelogs and author lists, which
+/// have many addresses but no phone numbers, pass the check.
 const EMAILS_MAX: usize = 7;
 
 /// Length in bytes of the shortest access token that the secret detection rules can match.
@@ -330,7 +330,7 @@ fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut Find
     let bytes = text.as_bytes();
     if hits.may_have_secret_or_role_marker() {
         let (mut done_to, mut names_to) = (0, 0);
-        prefilter::for_each_candidate_offset(bytes, &mut |at| {
+        prefilter::for_each_possible_secret_or_role_marker(bytes, &mut |at| {
             // Skip text that an earlier finding covers.
             if at >= done_to {
                 done_to = secrets::detect_secret_at(bytes, at, findings)
@@ -442,7 +442,12 @@ impl FindingCollector {
 
     /// Records a possible prompt injection phrase that also occurs in benign text. The scores of distinct such phrases
     /// add up.
-    fn add_weak_signal(&mut self, kind: HarmKind, offset: usize, signal: WeakInjectionSignal) {
+    fn add_weak_injection_signal(
+        &mut self,
+        kind: HarmKind,
+        offset: usize,
+        signal: WeakInjectionSignal,
+    ) {
         self.weak |= 1 << signal as u16;
         self.add_finding(kind, offset, words::WEAK_SIGNAL_WEIGHT);
     }

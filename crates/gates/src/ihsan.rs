@@ -116,7 +116,7 @@ pub struct IhsanInputs<'a> {
     /// Result of signature verification; `None` if not checked.
     pub signature: Option<bool>,
     /// Number of parent envelopes that the response cites, and how many of them this node has.
-    pub provenance: Option<ProvenanceResolutionCounts>,
+    pub provenance: Option<ParentEnvelopeCounts>,
     /// Number of recent responses per model provider, including providers that served none. With `None` or fewer than two
     /// providers, the anti-centralization dimension cannot be scored.
     pub provider_counts: Option<&'a [u64]>,
@@ -158,7 +158,7 @@ impl ResponseUsageMetric {
 /// Number of parent envelopes (signed records that the content derives from) that are cited, and how many this node
 /// has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ProvenanceResolutionCounts {
+pub struct ParentEnvelopeCounts {
     /// Number of cited parent envelopes that this node has, with a matching hash.
     pub resolved: u64,
     /// Number of parent envelopes that the content cites. Zero is valid.
@@ -178,8 +178,9 @@ pub fn assess_dimensions(inputs: &IhsanInputs<'_>) -> IhsanAssessment {
     }
 }
 
-/// Quality assessment of content about which nothing is known except that no harm was detected.
-pub fn safety_only_assessment() -> IhsanAssessment {
+/// Returns the Ihsan (quality) assessment for content that has no metadata and no detected harm: only the safety
+/// dimension has a score.
+pub fn assessment_for_harmless_content() -> IhsanAssessment {
     assess_dimensions(&IhsanInputs { harm: Some(&HarmReport::NONE), ..IhsanInputs::default() })
 }
 

@@ -8,8 +8,8 @@ const SUSPICIOUS_BYTES: usize = 8;
 /// Minimum length in bytes of a streamed word that triggers a scan for credentials.
 const SCANNED_BYTES: usize = 16;
 
-/// Size in bytes of the secret scanner's window. It limits both the unfinished word that is held back from the stream
-/// and the already sent text that is retained as context.
+/// Maximum bytes of a streamed word that are withheld as a possible credential. The same number of bytes of already
+/// sent text is kept as context for the scan.
 const WINDOW_BYTES: usize = 2048;
 
 /// Filter for one streamed completion, which withholds text that may be a leaked credential until it is checked.
@@ -18,13 +18,14 @@ pub struct CredentialLeakFilter {
     /// Scan buffer: the tail of the text already sent to the client, followed by the text not yet sent.
     text: String,
     released: usize,
-    /// Whether a credential that is not in the conversation was detected, after which no more text is sent.
+    /// Whether the model generated a credential that does not occur in the conversation. If so, no more text is sent.
     is_blocked: bool,
 }
 
 impl CredentialLeakFilter {
-    /// Appends a chunk and returns the text that can be sent now, which may be empty. `is_in_conversation` returns whether a
-    /// value already occurs in the conversation.
+    /// Adds a chunk of generated text and returns the text that is safe to send to the client now, which may be empty.
+    ///
+    /// A credential for which `is_in_conversation` returns true is not treated as a leak.
     pub fn push(&mut self, chunk: &str, is_in_conversation: impl Fn(&str) -> bool) -> String {
         self.text.push_str(chunk);
         if self.is_blocked {
@@ -36,20 +37,21 @@ impl CredentialLeakFilter {
         } else {
             self.text.len()
         };
-        self.scan_and_release(end, is_in_conversation)
+        self.take_text_if_no_leak(end, is_in_conversation)
     }
 
-    /// Scans the buffered text for credentials and returns what is safe to send. Call it before emitting reasoning, so
-    /// that the reasoning does not land in the middle of a word.
+    /// Scans all withheld text, even an unfinished word, and returns it unless it leaks a credential.
+    ///
+    /// Call this before streaming the model's reasoning, which would otherwise overtake the withheld text.
     pub fn flush(&mut self, is_in_conversation: impl Fn(&str) -> bool) -> String {
         if self.is_blocked {
             String::new()
         } else {
-            self.scan_and_release(self.text.len(), is_in_conversation)
+            self.take_text_if_no_leak(self.text.len(), is_in_conversation)
         }
     }
 
-    fn scan_and_release(&mut self, end: usize, is_known: impl Fn(&str) -> bool) -> String {
+    fn take_text_if_no_leak(&mut self, end: usize, is_known: impl Fn(&str) -> bool) -> String {
         let mut words = self.text[self.start_of_word_ending_at(self.released)..end]
             .split(|it| !is_credential_char(it));
         if end > self.released && words.any(|it| it.len() >= SCANNED_BYTES) {

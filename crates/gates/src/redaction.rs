@@ -38,9 +38,9 @@ const VALUES_MAX: usize = 20_000;
 /// Minimum length in bytes for a base64 run in a PEM block to count as key material.
 const PEM_LINE_BYTES_MIN: usize = 8;
 
-/// Category label for a redacted value that matches a built-in rule but has no [`HarmKind`].
+/// Generic category for a redacted secret that has no more specific one ([`HarmKind`]), such as `api-key`.
 const SECRET: &str = "secret";
-/// Category label for a redacted value that matches a rule configured by the owner.
+/// Category reported for a redacted value that matches a custom rule in the node's configuration.
 const CUSTOM: &str = "custom";
 
 /// Error for a request that cannot be redacted and therefore must not be sent.
@@ -127,8 +127,8 @@ impl Redactor {
         }
     }
 
-    /// Derives a placeholder for each sensitive value in `found`. Each `scope`, such as an account, gets different
-    /// ones.
+    /// Derives the placeholder text that replaces each secret or personal data item in `found`. The same value gets a
+    /// different placeholder in each `scope`, such as an account.
     ///
     /// # Errors
     /// If there are more than 20,000 values.
@@ -166,8 +166,9 @@ impl Redactor {
     }
 }
 
-/// Splits a PEM block into its lines, since tools may add line numbers or escapes. A `range` of `text` that is not a PEM
-/// block is returned whole.
+/// Returns the range of each base64 line of the PEM block at `range` in `text`, or `range` itself if it is not PEM.
+///
+/// Lines are redacted separately, because tools may insert line numbers or escapes between them.
 fn split_pem_lines(text: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     let value = &text[range.clone()];
     if !value.starts_with(b"-----BEGIN") {
@@ -184,7 +185,7 @@ fn split_pem_lines(text: &[u8], range: Range<usize>) -> Vec<Range<usize>> {
     lines.collect()
 }
 
-/// Whether `value` is a redaction placeholder. A client may send one that an earlier response left in place of a secret.
+/// Whether `value` is a placeholder that stands for a redacted secret, such as one copied from an earlier response.
 fn is_placeholder(value: &str) -> bool {
     let hash = value.strip_prefix(PREFIX).and_then(|it| it.split_once('_'));
     hash.is_some_and(|(_, hash)| {

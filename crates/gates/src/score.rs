@@ -104,7 +104,7 @@ impl ScoreSource {
     }
 }
 
-/// Score that a gate compares with its threshold: the measured or the caller-reported one, and which of the two it is.
+/// Score for a content check (gate), together with its origin: measured by this node or reported by the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScoreWithSource {
     /// Score to compare with the threshold; `None` exactly when the source is [`ScoreSource::Unavailable`].

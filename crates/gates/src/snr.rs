@@ -21,7 +21,7 @@ pub mod words;
 #[cfg(test)]
 mod tests;
 
-/// Name that identifies the signal-to-noise scorer in gate receipts.
+/// Name of the signal-to-noise scorer, as recorded in the results of content checks (gate receipts).
 pub const SCORER: &str = "snr-en";
 
 /// Minimum number of words that a text needs to get a signal-to-noise score.
@@ -61,8 +61,7 @@ pub struct SnrFeatures {
     pub letter_bits: f64,
     /// Fraction of the words that are function words, such as "the" and "of".
     pub function_share: f64,
-    /// Plausibility of the word order: mean log-likelihood ratio of adjacent word classes against chance, in bits per
-    /// pair.
+    /// Score for how English-like the word order is, in bits per pair of adjacent words; 0 is no better than chance.
     pub order_bits: f64,
     /// Moving-average type-token ratio (MATTR) over 50-word windows.
     pub type_token: f64,
@@ -74,12 +73,12 @@ pub struct SnrFeatures {
     pub repeated: f64,
     /// Fraction of the words that are in repeated five-word sequences, not counting duplicate sentences.
     pub recurring: f64,
-    /// Invisible characters and stray combining marks per five letters.
+    /// Number of invisible characters and misplaced combining marks (accents) per five letters, capped at 1.
     pub invisible: f64,
     /// Number of disguised words (mixing Latin and look-alike letters) and stylized Latin letters, divided by the word
     /// count.
     pub alike: f64,
-    /// Amount of apparently encoded data (hex, base64), in units of eight characters, divided by the word count.
+    /// Density of text that looks like hex or base64 data: the number of its eight-character chunks per word, 0 to 1.
     pub blob: f64,
     /// Fraction of the text that is in 1024-character blocks with higher or lower entropy than prose.
     pub odd_spans: f64,
@@ -87,11 +86,11 @@ pub struct SnrFeatures {
 
 impl SnrReport {
     /// Whether source texts were supplied, so that the score includes how well they support the text.
-    pub const fn includes_grounding(&self) -> bool {
+    pub const fn has_source_support_score(&self) -> bool {
         self.grounding.is_some()
     }
 
-    /// Serializes the component scores and raw text statistics as JSON for a gate receipt.
+    /// Serializes the component scores and raw text statistics as JSON, to be recorded as evidence for the score.
     pub fn to_evidence_json(&self) -> Value {
         let figures = &self.features;
         json!({
@@ -131,7 +130,7 @@ pub enum SnrError {
     /// The text has fewer than [`WORDS_MIN`] words, not counting numbers.
     #[error("{words} words are too few to measure")]
     TooShort {
-        /// Upper bound on the word count; in short text, standalone punctuation counts as words.
+        /// Number of words in the text. May be too high, because standalone punctuation in a short text is counted too.
         words: usize,
     },
     /// The text is not English, the only supported language.
@@ -163,7 +162,7 @@ pub fn measure_snr(text: &str, sources: &[&str]) -> Result<SnrReport, SnrError> 
     Ok(snr_report_from_stats(&tally))
 }
 
-/// Largest text, in bytes, whose words are first counted cheaply to see whether it is too short to score.
+/// Maximum text length in bytes for the fast path that rejects a text with too few words before tokenizing it.
 const FAST_PATH_BYTES_MAX: usize = 256;
 
 /// Fast path for short ASCII text: returns the word count if it is certainly too low for a score.

@@ -53,7 +53,7 @@ impl Reputation {
             .then_some(SenderBlockReason::Trust { trust, minimum: settings.minimum })
     }
 
-    fn is_recovered(&self, now_ms: i64, settings: &TrustSettings) -> bool {
+    fn has_penalty_worn_off(&self, now_ms: i64, settings: &TrustSettings) -> bool {
         self.cooldown_until_ms <= now_ms && self.trust_at(now_ms, settings) == Score::ONE
     }
 }
@@ -158,8 +158,9 @@ impl Reputations {
         if self.0.len() < SENDERS_MAX || self.0.contains_key(sender) {
             return Vec::new();
         }
-        let recovered =
-            |(_, standing): &(&SenderKey, &Reputation)| standing.is_recovered(now_ms, settings);
+        let recovered = |(_, standing): &(&SenderKey, &Reputation)| {
+            standing.has_penalty_worn_off(now_ms, settings)
+        };
         let mut forgotten: Vec<_> =
             self.0.iter().filter(recovered).map(|(sender, _)| *sender).collect();
         if forgotten.is_empty() {

@@ -48,7 +48,7 @@ fn measure_overhead() {
     );
 }
 
-/// A NAB series: its values, and for each the labelled anomaly window that contains it.
+/// Time series from the Numenta Anomaly Benchmark (NAB), with each value labelled by the known anomaly it belongs to.
 struct LabelledSeries {
     file: String,
     values: Vec<f64>,
@@ -66,7 +66,7 @@ impl LabelledSeries {
         Self { file, values, windows }
     }
 
-    /// Training prefix: NAB lets detectors learn from the first 15 %.
+    /// Returns the first 15 % of the values, which the Numenta Anomaly Benchmark (NAB) reserves for training.
     fn training_prefix(&self) -> &[f64] {
         &self.values[..self.values.len() * 15 / 100]
     }
@@ -84,7 +84,7 @@ impl LabelledSeries {
         self.values.iter().map(judge).collect()
     }
 
-    fn threshold_alarms(&self, sigmas: f64, looks: usize) -> Vec<bool> {
+    fn alarms_from_sigma_threshold(&self, sigmas: f64, looks: usize) -> Vec<bool> {
         let count = self.training_prefix().len() as f64;
         let mean = self.training_prefix().iter().sum::<f64>() / count;
         let squares = self.training_prefix().iter().map(|it| (it - mean).powi(2)).sum::<f64>();
@@ -97,7 +97,9 @@ impl LabelledSeries {
     }
 }
 
-/// Counts detected windows and false alarms. All rules have the same cool-down.
+/// Scores the alarm `rule` on labelled time series. Returns the numbers of detected anomalies and of false alarms.
+///
+/// An alarm within 60 samples of an earlier one is not counted.
 fn score(all: &[&LabelledSeries], rule: impl Fn(&LabelledSeries) -> Vec<bool>) -> (usize, usize) {
     all.iter().fold((0, 0), |(found, wrong), series| {
         let alarms = rule(series);
@@ -119,8 +121,8 @@ fn compare(name: &str, all: &[&LabelledSeries]) {
     // The threshold is chosen with hindsight, on the very series that it is scored on.
     let thresholds =
         (2..=40).flat_map(|it| (1..=24).map(move |looks| (f64::from(it) / 2.0, looks)));
-    let scored =
-        thresholds.map(|rule| (rule, score(all, |it| it.threshold_alarms(rule.0, rule.1))));
+    let scored = thresholds
+        .map(|rule| (rule, score(all, |it| it.alarms_from_sigma_threshold(rule.0, rule.1))));
     let scored: Vec<_> = scored.collect();
     let best = scored.iter().filter(|(_, it)| it.0 >= found).min_by_key(|(_, it)| it.1);
     let plain = scored.iter().filter(|(rule, _)| *rule == (3.0, 2));

@@ -12,19 +12,19 @@ const WARM_UP: u32 = 30;
 /// Number of past readings of a metric from which its baseline is computed, sampled from up to the last two days.
 const HISTORY: usize = 128;
 const STRIDE_MAX: u32 = 128;
-/// Factor by which the running event count of a burst rule decays per tick (10 s); the half-life is six minutes.
+/// Decay factor for the running count that detects bursts of events. Applied every 10 s, for a half-life of 6 minutes.
 const COUNT_DECAY: f64 = 0.98;
-/// Weight of each tick (10 s) in the moving average (EWMA) that is the baseline of a failure ratio or event count. The
-/// baseline adapts within hours.
+/// Smoothing factor of the moving average (EWMA) that tracks the normal level of a failure ratio or event count. With
+/// one sample every 10 s, the average adapts within hours.
 const BASELINE_EWMA_WEIGHT: f64 = 0.001;
 /// Number of ticks (10 s each) of steady traffic after which a drop to zero counts as an anomaly.
 const STEADY_TICKS: u32 = 60;
-/// Factor by which the anomaly score must exceed its earlier peaks to raise an alarm, so that regular bursts do not.
+/// Safety margin for the adaptive alarm threshold, which is this multiple of earlier peaks of the anomaly score. Keeps
+/// regularly recurring spikes from raising an alarm.
 const THRESHOLD_MARGIN: f64 = 1.5;
 /// Factor per tick (10 s) by which the alarm threshold learned from earlier peaks decays; the half-life is two hours.
 const THRESHOLD_DECAY: f64 = 0.999;
-/// Maximum alarm threshold that the anomaly detector can learn, so that it reports a sustained anomaly within ten
-/// minutes.
+/// Upper limit of the adaptive alarm threshold, so that a lasting anomaly always raises an alarm within ten minutes.
 const THRESHOLD_MAX: f64 = 10.0;
 
 /// Condition under which a metric's time series counts as anomalous.
@@ -41,13 +41,13 @@ pub enum AnomalyCondition {
     },
     /// The metric is below its baseline (the 10th percentile of its history) divided by the given factor.
     Fall(f64),
-    /// Too many requests fail: by a likelihood-ratio test, the failure ratio is closer to the alarming level than to
-    /// its baseline. That level is this value or four times the baseline, whichever is higher.
+    /// The share of failed requests is nearer to an alarm level than to its normal level, by a likelihood-ratio test.
+    /// The alarm level is the given ratio or four times the normal level, whichever is higher.
     FailureRatio(f64),
     /// A burst of events: their count over the last few minutes is above four times the baseline plus this value.
     Burst(f64),
-    /// Fixed threshold and number of samples: fires once the samples at or above the threshold outnumber those below it
-    /// by that number.
+    /// The metric stays at or above a fixed threshold (first field). Each such sample counts up, each lower one counts
+    /// down, and the alarm fires when the count reaches the second field.
     Limit(f64, u32),
     /// Steady traffic, averaging at least the given count per tick (10 s), has dropped to zero.
     Silence(f64),
@@ -58,7 +58,7 @@ pub enum AnomalyCondition {
 #[derive(Debug, Default)]
 pub struct CusumAnomalyDetector {
     evidence: f64,
-    /// Highest anomaly score since the score was last 0. Used to raise `learned_threshold`.
+    /// Peak of the anomaly score since it was last 0, from which the adaptive alarm threshold is learned.
     peak: f64,
     learned_threshold: f64,
     is_alarmed: bool,
@@ -85,16 +85,12 @@ impl CusumAnomalyDetector {
         self.ticks = self.ticks.saturating_add(1);
         let step = match rule {
             AnomalyCondition::Rise { factor, floor } => {
-                self.cusum_step_for_level_shift(value, 9, |usual| {
-                    value / (factor * usual).max(floor)
-                })
+                self.score_rise_or_fall(value, 9, |usual| value / (factor * usual).max(floor))
             }
             AnomalyCondition::Fall(factor) => {
-                self.cusum_step_for_level_shift(value, 1, |usual| usual / factor / value)
+                self.score_rise_or_fall(value, 1, |usual| usual / factor / value)
             }
-            AnomalyCondition::FailureRatio(least) => {
-                self.cusum_step_for_failure_ratio(least, value, total)
-            }
+            AnomalyCondition::FailureRatio(least) => self.score_failure_ratio(least, value, total),
             AnomalyCondition::Burst(least) => {
                 self.value = self.value * COUNT_DECAY + value;
                 // The 0.8 allows for the decay of a burst's first events before its last one arrives.
@@ -107,19 +103,19 @@ impl CusumAnomalyDetector {
                 // Slightly more than 1, so that rounding cannot leave the sum just below the threshold.
                 (if value >= limit { 1.001 } else { -1.0 }) / f64::from(looks)
             }
-            AnomalyCondition::Silence(least) => self.cusum_step_for_traffic_loss(least, value),
+            AnomalyCondition::Silence(least) => self.score_traffic_outage(least, value),
         };
         let needed = self.learned_threshold.max(1.0);
         self.evidence = (self.evidence + step).clamp(0.0, needed + 1.0);
         self.is_alarmed = self.evidence >= needed || self.is_alarmed && self.evidence > 0.0;
     }
 
-    /// Returns how much one sample changes the anomaly score, under a rule that watches for a rise or fall from the
-    /// baseline.
+    /// Updates the baseline with `value` and returns the amount to add to the cumulative anomaly score (CUSUM), for a
+    /// metric that is monitored for a lasting rise or fall.
     ///
-    /// `excess` is 1 at the threshold. An alarm takes six ticks just above it and three far above it, because one short
-    /// stall of the machine can span two ticks.
-    fn cusum_step_for_level_shift(
+    /// `excess` maps the baseline to the sample's deviation, where more than 1 is anomalous. An alarm needs three to
+    /// six such samples, because one short stall of the machine can affect two.
+    fn score_rise_or_fall(
         &mut self,
         value: f64,
         baseline_decile: usize,
@@ -153,16 +149,11 @@ impl CusumAnomalyDetector {
         }
     }
 
-    /// Returns the change in the anomaly score for `failures` failures out of `total`, from their log-likelihood ratio.
+    /// Returns the amount to add to the cumulative anomaly score (CUSUM) when `failures` of `total` requests failed.
     ///
-    /// An alarm fires on the seventh tick at the earliest, so that the half minute for which a redeployed backend's
-    /// circuit breaker is open raises none.
-    fn cusum_step_for_failure_ratio(
-        &mut self,
-        alarm_ratio_min: f64,
-        failures: f64,
-        total: f64,
-    ) -> f64 {
+    /// The amount is a log-likelihood ratio, capped so that an alarm needs at least seven samples (70 s). A brief
+    /// outage, such as the redeployment of a backend, therefore raises none.
+    fn score_failure_ratio(&mut self, alarm_ratio_min: f64, failures: f64, total: f64) -> f64 {
         let usual = self.baseline.clamp(alarm_ratio_min / 8.0, 0.2);
         let alarming = alarm_ratio_min.max(4.0 * usual);
         let ratio = failures * (alarming / usual).ln()
@@ -182,7 +173,7 @@ impl CusumAnomalyDetector {
         }
     }
 
-    fn cusum_step_for_traffic_loss(&mut self, baseline_min: f64, value: f64) -> f64 {
+    fn score_traffic_outage(&mut self, baseline_min: f64, value: f64) -> f64 {
         self.value = value;
         // After ten minutes, silence becomes the baseline.
         self.baseline += if value > 0.0 { 0.05 } else { 0.02 } * (value - self.baseline);

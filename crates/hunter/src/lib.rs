@@ -33,8 +33,8 @@ pub use signal::{AlertSeverity, MonitoredMetric};
 pub use timeline::IncidentTimelineEntry;
 use utoipa::ToSchema;
 
-/// Maximum number of time series per metric, so that many API keys or stored patterns cannot crowd out the node's own
-/// series.
+/// Maximum number of time series per metric (one per backend, API key and so on). Applying the limit per metric keeps
+/// one metric with many series from displacing the others.
 const SERIES_MAX: usize = 5000;
 /// Maximum number of open alerts per metric; more would add no information.
 const OPEN_MAX: usize = 8;
@@ -43,8 +43,7 @@ const OPEN_MAX: usize = 8;
 const FINDINGS_MAX: usize = 256;
 /// Number of recent readings attached to an alert.
 const EVIDENCE_MAX: usize = 16;
-/// Sampling intervals without a reading after which a series' alarm is cleared. After `EVICT_TICKS` the series is
-/// dropped.
+/// Number of sampling intervals without a reading after which the alarm of a metric's time series is cleared.
 const STALE_TICKS: u64 = 30;
 const EVICT_TICKS: u64 = 20_000;
 /// Number of sampling intervals after an alert is resolved during which a recurrence reopens it without a notification.
@@ -157,7 +156,8 @@ pub struct Hunter {
 }
 
 impl Hunter {
-    /// Creates a detector with the tick interval `interval_ms` and the alerts of a previous run. Baselines are relearned.
+    /// Creates an anomaly detector that is given readings every `interval_ms`. `findings` are the alerts saved by a
+    /// previous run; the normal level of each metric is learned anew.
     pub fn new(interval_ms: u64, findings: Vec<AnomalyAlert>) -> Self {
         Self {
             interval_ms,

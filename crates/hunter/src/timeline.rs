@@ -82,7 +82,8 @@ impl FailureTimeline {
         self.0.push_back(FailureRecord { first_ms, last_ms: now_ms, reading });
     }
 
-    /// The latest cluster of failures, plus the alerts that were open during it.
+    /// Returns the timeline of the most recent incident: failures that occurred close together, and the alerts open
+    /// then.
     pub(crate) fn last_incident(
         &self,
         findings: &[AnomalyAlert],

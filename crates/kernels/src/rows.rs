@@ -300,8 +300,7 @@ mod avx2 {
         }
     }
 
-    /// Converts a finite IEEE 754 binary16 value by table lookup, since computing it takes as long as the 32 products
-    /// that it scales.
+    /// Converts a finite half-precision float to `f32`. Uses a lookup table, which is faster than computing the value.
     #[inline(always)]
     fn f16_to_f32(bytes: [u8; 2]) -> f32 {
         static NUMBERS: [f32; 1 << 16] = {

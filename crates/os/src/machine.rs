@@ -25,7 +25,8 @@ pub fn detect_resources() -> MachineResources {
     machine
 }
 
-/// As [`detect_resources`], from the system files under `root`. Leaves `cores` unset.
+/// Reads the memory, cgroup limits and GPUs from the system files under `root`. Unlike [`detect_resources`], leaves the
+/// number of CPU cores unset.
 pub fn read_resources_from(root: &Path) -> MachineResources {
     let groups =
         read_text(&root.join("proc/self/cgroup")).map(|text| hardware::parse_cgroups(&text));
@@ -128,8 +129,9 @@ fn cgroup_v2_dirs(root: &Path, groups: &CgroupPaths) -> Vec<PathBuf> {
     path.map(cgroup_ancestors).unwrap_or_default().iter().map(|level| mount.join(level)).collect()
 }
 
-/// Lists the cgroup v1 directories, innermost first. In a container the path is often the host's, and only the mount
-/// root exists.
+/// Lists the directories of this process's cgroup (v1) and its ancestors, innermost first.
+///
+/// In a container, often only the outermost one exists, because the kernel reports the host's path.
 fn cgroup_v1_dirs(root: &Path, group: Option<&(String, String)>) -> Vec<PathBuf> {
     let Some((controllers, path)) = group else { return Vec::new() };
     let mount = root.join("sys/fs/cgroup").join(controllers);

@@ -24,7 +24,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Reads this process's statistics. Without `/proc`, only `max_fds` is available.
 pub fn stats() -> ProcessStats {
     let read = |path| fs::read_to_string(path).ok();
-    let stat = read("/proc/self/stat").as_deref().and_then(ProcSelfStatTicks::parse);
+    let stat = read("/proc/self/stat").as_deref().and_then(ProcessTimeTicks::parse);
     ProcessStats {
         cpu_seconds: stat.map(|stat| ticks_to_seconds(stat.cpu_ticks)),
         resident_bytes: read("/proc/self/status").as_deref().and_then(parse_resident_bytes),
@@ -40,13 +40,13 @@ pub fn stats() -> ProcessStats {
 
 /// CPU time and start time of this process, from `/proc/self/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ProcSelfStatTicks {
+struct ProcessTimeTicks {
     cpu_ticks: u64,
     /// Start time in ticks since boot.
     start_ticks: u64,
 }
 
-impl ProcSelfStatTicks {
+impl ProcessTimeTicks {
     fn parse(text: &str) -> Option<Self> {
         // Skip the command name, which is in parentheses and may contain any character.
         let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
@@ -92,13 +92,13 @@ mod tests {
         let rest =
             "S 1 2 3 4 5 6 7 8 9 10 120 30 0 0 20 0 4 0 5000 1000000 250 18446744073709551615";
         for name in ["bizra-api", "a b", ") S 1 2 (", "(("] {
-            let stat = ProcSelfStatTicks::parse(&format!("42 ({name}) {rest}\n"));
-            let expected = ProcSelfStatTicks { cpu_ticks: 150, start_ticks: 5000 };
+            let stat = ProcessTimeTicks::parse(&format!("42 ({name}) {rest}\n"));
+            let expected = ProcessTimeTicks { cpu_ticks: 150, start_ticks: 5000 };
             assert_eq!(stat, Some(expected), "{name}");
         }
         for text in ["", "42", "42 (x", "42 (x) S 1 2", "42 (x) S a b c d e f g h i j k l m n o p"]
         {
-            assert_eq!(ProcSelfStatTicks::parse(text), None, "{text}");
+            assert_eq!(ProcessTimeTicks::parse(text), None, "{text}");
         }
     }
 

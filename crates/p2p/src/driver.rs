@@ -19,7 +19,7 @@ use super::paths::ConnectionTable;
 use super::pending::HandshakeLimiter;
 use super::{P2pError, is_circuit, is_quic, map_dial_error, to_quic_multiaddr};
 
-/// Retry interval for binding the UDP port. After a swarm restart, the old swarm keeps the port for a few round trips.
+/// Interval between attempts to bind the UDP port, which stays in use briefly after the peer-to-peer network restarts.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of failed attempts to bind the UDP port after which a warning is logged that the port is in use.
@@ -49,7 +49,7 @@ pub(super) enum SwarmCommand {
     Disconnect(PeerId),
     /// Requests a relay reservation from a peer, at its `/p2p-circuit` address.
     Reserve(PeerId, Multiaddr),
-    /// Adds this node's address, as observed by a member, as a hole punching candidate.
+    /// Registers this node's public address, as a peer observed it, for NAT hole punching.
     Observed(Multiaddr),
 }
 
@@ -87,7 +87,7 @@ impl Drop for SwarmDriver {
 }
 
 impl SwarmDriver {
-    /// Takes a swarm that listens on the `tcp` addresses, and adds QUIC listeners on the same ports.
+    /// Creates the event loop for a libp2p swarm that listens on the `tcp` addresses, and adds QUIC on the same ports.
     pub(super) fn new(
         swarm: Swarm<Behaviour>,
         tcp: &[Multiaddr],

@@ -75,10 +75,11 @@ mod relay;
 /// Maximum frame size in bytes: the largest envelope plus message overhead.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum inbound connections. Members hold one or two, and those of non-members are short-lived.
+/// Maximum number of inbound connections. Each federation peer keeps one or two open; other nodes connect only briefly.
 const CONNECTIONS_MAX: u32 = 128;
 
-/// Maximum connections per peer. A simultaneous dial yields two relayed and two direct ones; dead ones may linger.
+/// Maximum number of connections per peer. Allows for the four that arise when two nodes dial each other at once (two
+/// relayed, two direct), and for dead ones that have not yet timed out.
 const CONNECTIONS_PER_PEER_MAX: u32 = 8;
 
 /// Idle timeout for a connection without streams; members communicate more often than this.
@@ -390,7 +391,7 @@ impl P2pNetwork {
         self.blocked.store(Arc::new(peer_ids.filter_map(|it| it.parse().ok()).collect()));
     }
 
-    /// Requests a relay reservation from a connected member. Idempotent.
+    /// Asks the connected peer `peer_id` to relay inbound connections to this node (a libp2p reservation). Idempotent.
     pub fn reserve_relay(&self, peer_id: &str, address: &str) {
         if let (Ok(peer), Ok(address)) =
             (peer_id.parse(), circuit_address(peer_id, address).parse())
@@ -622,7 +623,8 @@ impl FrameStream {
         self.0.send(Bytes::from(json)).await.map_err(|_| P2pError::Closed)
     }
 
-    /// Signals that the stream is accepted, then receives the request, which the peer sends only after that signal.
+    /// Reads the request on an inbound stream. First sends the acknowledgement that the peer waits for before sending
+    /// it.
     ///
     /// # Errors
     /// As [`FrameStream::receive`].

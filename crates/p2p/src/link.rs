@@ -24,7 +24,7 @@ const ANSWERS_MAX: usize = 32;
 pub struct AvailablePeer {
     /// Key that must sign the peer's answers.
     pub public_key: PublicKey,
-    /// Name given by the peer's owner.
+    /// Display name of the peer node, chosen by its operator.
     pub name: String,
     /// libp2p peer id.
     pub peer_id: String,
@@ -65,25 +65,26 @@ pub struct PeerAnswerToSpotCheck {
     pub envelope: Vec<u8>,
 }
 
-/// Entry in the router's fixed-size table of peers that serve inference. A peer keeps its slot while it is known, so
-/// that its routing statistics stay with it.
+/// Slot for one peer in the inference router's fixed-size table of remote nodes that can serve requests.
+///
+/// A peer keeps its slot while it is known, so that the slot's statistics always describe the same peer.
 #[derive(Clone, Debug)]
 pub struct PeerRoutingEntry {
     name: Arc<str>,
     link: Arc<ArcSwapOption<AvailablePeer>>,
     away: Arc<ArcSwap<Vec<String>>>,
-    subscriber: Arc<ArcSwapOption<PeerAnswerReportSenders>>,
+    subscriber: Arc<ArcSwapOption<PeerAnswerCheckChannels>>,
 }
 
 #[derive(Debug)]
-struct PeerAnswerReportSenders {
+struct PeerAnswerCheckChannels {
     reports: mpsc::Sender<InvalidPeerAnswer>,
     proven: mpsc::Sender<PeerAnswerToSpotCheck>,
 }
 
 impl PeerRoutingEntry {
     /// Creates the router's table of empty peer slots: one for each possible other federation member.
-    pub fn create_empty_slots() -> Vec<Self> {
+    pub fn empty_routing_table() -> Vec<Self> {
         let (away, subscriber) = (Arc::default(), Arc::default());
         let place = |number| Self {
             away: Arc::clone(&away),
@@ -94,15 +95,15 @@ impl PeerRoutingEntry {
         (1..MEMBERS_MAX).map(place).collect()
     }
 
-    /// Subscribes to the answers of all peers in the router's table `peer_slots`, replacing any earlier subscriber. Returns
-    /// two channels: reports of invalid answers from peers, and answers to spot-check.
+    /// Returns two channels that report on the completions that the peers in `peer_slots` generate for this node: those
+    /// with an invalid signature, and those to check against the claimed model. Replaces any earlier subscriber.
     pub fn subscribe_to_answer_reports(
         peer_slots: &[Self],
     ) -> (mpsc::Receiver<InvalidPeerAnswer>, mpsc::Receiver<PeerAnswerToSpotCheck>) {
         let (reports, bad) = mpsc::channel(REPORTS_MAX);
         let (proven, answers) = mpsc::channel(ANSWERS_MAX);
         if let Some(place) = peer_slots.first() {
-            place.subscriber.store(Some(Arc::new(PeerAnswerReportSenders { reports, proven })));
+            place.subscriber.store(Some(Arc::new(PeerAnswerCheckChannels { reports, proven })));
         }
         (bad, answers)
     }

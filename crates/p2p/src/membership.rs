@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::P2pNetwork;
 
-/// Watch channel for the membership view. Written only by the gossip actor; outlives every actor. Holds `None` until the
-/// node first starts its peer-to-peer network.
+/// Watch channel on which the gossip actor publishes the current federation members. Survives actor restarts. Holds
+/// `None` until the node first starts its peer-to-peer network.
 pub type MembershipWatchSender = watch::Sender<Option<MembershipSnapshot>>;
 
 /// Snapshot of this node's federation membership: its key, the member list and the network handle.
@@ -31,7 +31,7 @@ pub struct MembershipSnapshot {
 }
 
 impl MembershipSnapshot {
-    /// Returns the members as validators, with their keys.
+    /// Returns each federation member's identity and public key as a `Validator`, the form that consensus uses.
     pub fn member_validators(&self) -> impl Iterator<Item = Validator> {
         self.roster.members().filter_map(|member| member.card.to_validator())
     }

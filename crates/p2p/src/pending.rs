@@ -14,7 +14,8 @@ use libp2p::swarm::{
 };
 use libp2p::{Multiaddr, PeerId};
 
-/// Maximum concurrent handshakes per transport. UDP source addresses can be spoofed, which must not lock out TCP.
+/// Maximum number of concurrent handshakes, counted separately for TCP and QUIC so that a flood of spoofed UDP packets
+/// cannot block TCP connections.
 const PENDING_MAX: usize = 64;
 
 /// Maximum concurrent handshakes per transport from one IPv4 address or IPv6 /64.

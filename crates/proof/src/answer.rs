@@ -126,7 +126,7 @@ impl AnswerPayload {
     }
 
     /// Whether `prompt_hash` is salted; false only for requests made by earlier versions of the node.
-    pub fn is_salted(&self) -> bool {
+    pub fn has_salted_prompt_hash(&self) -> bool {
         self.prompt_hash.starts_with("sha256:")
     }
 }

@@ -32,7 +32,7 @@ pub use verify::{
 /// Envelope format version that this crate writes and accepts.
 pub const VERSION: &str = "2.0";
 
-/// Maximum time to live of an envelope in seconds: one hour, which bounds the ids retained for replay detection.
+/// Maximum time to live of an envelope, in seconds. Limits how long its id must be stored to detect replay attacks.
 pub const TTL_S_MAX: u32 = 3600;
 
 /// Maximum number of parents (earlier envelopes that it derives from) that an envelope may cite.
@@ -58,7 +58,7 @@ const TIMESTAMP_MS_MAX: i64 = 253_402_300_799_999;
 /// Prefix of an envelope id in text form.
 const ID_PREFIX: &str = "pci_";
 
-/// Envelope id and replay nonce: 128 random bits. The text form is `pci_` and 32 hex digits.
+/// Random 128-bit id of an envelope, also its nonce against replay attacks. Written as `pci_` and 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EnvelopeId(pub [u8; 16]);
 

@@ -25,7 +25,8 @@ const ENVELOPE_TAG: &[u8] = b"bizra-pci-env-v2:";
 /// Domain separation tag for human approvals.
 const APPROVAL_TAG: &[u8] = b"bizra-pci-approval-v1:";
 
-/// Domain separation tag for signatures on a sandboxed agent's permit and on acknowledgements of its migration.
+/// Domain separation tag for signatures about WebAssembly agents: the permit that grants an agent its permissions, and
+/// the acknowledgement that it has moved to another node.
 const AGENT_TAG: &[u8] = b"bizra-agent-v1:";
 
 /// Domain separation tag for the old key's signature on a rotation record.
@@ -124,8 +125,8 @@ impl PublicKey {
         signature: &Signature,
     ) -> Result<(), VerifyError> {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
-        let is_valid = key_use.with_signing_input(message, |bytes| {
-            let is_valid = self.is_strictly_valid(bytes, &signature);
+        let is_valid = key_use.with_domain_separated_message(message, |bytes| {
+            let is_valid = self.is_valid_signature_strict(bytes, &signature);
             debug_assert_eq!(is_valid, self.0.verify_strict(bytes, &signature).is_ok());
             is_valid
         });
@@ -154,7 +155,11 @@ impl PublicKey {
     /// `verify_strict` decompresses R to check that it is a point and not of small order, then compares its bytes with
     /// R' = sB - kA. Equal bytes imply a valid point. R' is torsion-free because the validated key A is, and the only
     /// torsion-free point of small order is the identity.
-    fn is_strictly_valid(&self, bytes: &[u8], signature: &ed25519_dalek::Signature) -> bool {
+    fn is_valid_signature_strict(
+        &self,
+        bytes: &[u8],
+        signature: &ed25519_dalek::Signature,
+    ) -> bool {
         #[expect(
             clippy::disallowed_methods,
             reason = "the key is validated, R is not the identity"
@@ -218,7 +223,8 @@ impl NodeKey {
 
     /// Signs `message` for `key_use`. Signing is deterministic.
     pub fn sign(&self, key_use: SignaturePurpose, message: &[u8]) -> SignatureWithSigner {
-        let signature = key_use.with_signing_input(message, |bytes| self.signing.sign(bytes));
+        let signature =
+            key_use.with_domain_separated_message(message, |bytes| self.signing.sign(bytes));
         SignatureWithSigner {
             signature: Signature(signature.to_bytes()),
             public_key: self.public,
@@ -283,9 +289,8 @@ const ATTESTATION_TAG: &[u8] = b"DSSEv1 ";
 /// The signed bytes of different uses never collide, so a signature for one use is invalid for every other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SignaturePurpose {
-    /// Signing of an arbitrary message. The signed bytes are the 64 hex digits of the message's domain-separated
-    /// digest, for compatibility with existing nodes. They cannot collide with another key use, whose prefix is never
-    /// all hex digits.
+    /// Signing an arbitrary message by its hash, as existing nodes expect. The signed bytes are the 64 hex digits of
+    /// its domain-separated digest; no other purpose has an all-hex prefix, so they cannot collide.
     Message,
     /// An arbitrary message, signed unhashed after a fixed prefix, so that standard Ed25519 tools can verify it (see
     /// `docs/signatures.md`). The prefix prevents collisions with other uses.
@@ -328,11 +333,15 @@ pub enum SignaturePurpose {
 impl SignaturePurpose {
     /// The SHA-256 of the bytes that Ed25519 signs for `message`.
     pub(crate) fn sha256_of_signing_input(self, message: &[u8]) -> [u8; 32] {
-        self.with_signing_input(message, |bytes| Sha256::digest(bytes).into())
+        self.with_domain_separated_message(message, |bytes| Sha256::digest(bytes).into())
     }
 
     /// Calls `callback` with the domain-separated bytes that Ed25519 signs for `message`.
-    fn with_signing_input<T>(self, message: &[u8], callback: impl FnOnce(&[u8]) -> T) -> T {
+    fn with_domain_separated_message<T>(
+        self,
+        message: &[u8],
+        callback: impl FnOnce(&[u8]) -> T,
+    ) -> T {
         let tag = match self {
             Self::Message => {
                 return callback(domain_separated_digest(message).to_hex().as_bytes());

@@ -15,7 +15,7 @@ use crate::envelope::{EnvelopeId, TTL_S_MAX};
 /// Maximum milliseconds until a nonce expires: the maximum TTL plus the clock skew tolerance at both ends.
 const AHEAD_MS_MAX: i64 = TTL_S_MAX as i64 * 1000 + 2 * FUTURE_MS_MAX;
 
-/// Replay nonce: an envelope id scoped to its sender's key.
+/// Sender's public key and envelope id, which together identify a message in order to detect replay attacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Nonce {
     /// The sender's key.
@@ -34,8 +34,7 @@ pub struct ReplayWindowLimits {
 }
 
 impl Default for ReplayWindowLimits {
-    /// Returns limits that use at most 20 MB. A sender may have 10,000 unexpired envelopes, about three per second for
-    /// an hour.
+    /// Returns the default limits: about 20 MB of nonces in total, and 10,000 nonces per sender.
     fn default() -> Self {
         Self { nonces_max: 100_000, per_sender_max: 10_000 }
     }
@@ -48,10 +47,10 @@ pub enum ReplayError {
     #[error("replay detected: this envelope was already consumed")]
     Replayed,
     /// The envelope is too old to be checked for replay: its nonce may already have been evicted.
-    #[error("the envelope is too old to be checked for replay")]
+    #[error("the envelope is too old to rule out a replay attack; ask its sender for a new one")]
     Closed,
-    /// The envelope predates this node's record of accepted nonces, which restarts if the database was copied or the clock
-    /// was ahead.
+    /// The envelope may be a replay attack that cannot be detected, because it is older than this node's record of
+    /// accepted ids. That record starts anew after a database copy or a clock correction.
     #[error("the envelope predates this node's replay history; ask its sender for a new one")]
     BeforeHistory,
     /// The sender has reached its limit of accepted, unexpired envelopes.
@@ -86,8 +85,10 @@ pub struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Creates an empty replay detection window. It rejects envelopes that expire by `closed_until_ms` or were created
-    /// by `unknown_until_ms`, since their nonces may no longer be on record.
+    /// Creates an empty set of used nonces for detecting replay attacks.
+    ///
+    /// Envelopes that expire by `closed_until_ms` or were created by `unknown_until_ms` (both in Unix milliseconds) are
+    /// always rejected, since their nonces may no longer be on record.
     pub fn new(limits: ReplayWindowLimits, closed_until_ms: i64, unknown_until_ms: i64) -> Self {
         Self {
             limits,
@@ -110,7 +111,7 @@ impl ReplayWindow {
     }
 
     /// Eviction cutoff in Unix milliseconds: nonces that expired by this time may have been evicted.
-    pub fn nonces_evicted_until_ms(&self) -> i64 {
+    pub fn nonce_eviction_cutoff_ms(&self) -> i64 {
         self.closed_until_ms
     }
 
@@ -253,7 +254,7 @@ mod tests {
         window.evict_expired(11);
         window.evict_expired(5);
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Err(ReplayError::Closed));
-        assert_eq!(window.nonces_evicted_until_ms(), 10);
+        assert_eq!(window.nonce_eviction_cutoff_ms(), 10);
     }
 
     #[test]

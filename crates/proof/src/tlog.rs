@@ -29,7 +29,7 @@ use crate::json::{JsonError, to_canonical_bytes};
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// Placeholder entry for an envelope that was removed before the node had a transparency log.
+/// All-zero hash that stands in the transparency log for an old envelope that was deleted before the log was created.
 pub const UNKNOWN_ENTRY: Hash = [0; 32];
 
 /// Computes an envelope's log entry: the SHA-256 of its signed bytes, including the domain separation tag.

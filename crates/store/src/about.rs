@@ -31,9 +31,9 @@ use super::{
 const ABOUT: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
 /// Metadata key for the format version of the tables. Absent in version 1.
 const FORMAT: &str = "format";
-/// Metadata key for the node id that was active at the last start.
+/// Metadata key for the id of the node that this database belongs to, as of the node's last start.
 const OWNER: &str = "owner";
-/// Metadata key for the database file's inode and birth time, which reveal a copy; see `InodeAndBirthTime`.
+/// Metadata key for the database file's inode number and creation time, used to detect that the file was copied.
 const PLACE: &str = "place";
 /// Metadata key for the time at which this file was first opened, as a new store or as a copy, in Unix milliseconds.
 const BEGAN: &str = "began_ms";
@@ -240,7 +240,7 @@ fn write_metadata(
             table.insert(COPIED, now_ms.to_string().as_str())?;
             // Nonces consumed since the copy was made are unknown.
             ReplayProtectionTables::open(&write)?
-                .mark_history_unknown_until(now_ms.saturating_add(FUTURE_MS_MAX))?;
+                .mark_nonces_incomplete_until(now_ms.saturating_add(FUTURE_MS_MAX))?;
         }
     }
     write.commit()?;
@@ -273,12 +273,12 @@ impl<'t> MetadataTable<'t> {
         Ok(Self(write.open_table(ABOUT)?))
     }
 
-    pub(super) fn set_owner(&mut self, owner: NodeId) -> Result<(), redb::Error> {
+    pub(super) fn set_owning_node_id(&mut self, owner: NodeId) -> Result<(), redb::Error> {
         self.0.insert(OWNER, owner.to_hex().as_str())?;
         Ok(())
     }
 
-    pub(super) fn clear_copy_and_loss_markers(&mut self) -> Result<(), redb::Error> {
+    pub(super) fn clear_db_copy_and_data_loss_flags(&mut self) -> Result<(), redb::Error> {
         self.0.remove(COPIED)?;
         self.0.remove(LOSS)?;
         Ok(())
@@ -286,8 +286,8 @@ impl<'t> MetadataTable<'t> {
 }
 
 impl Store {
-    /// Returns the store's owner: the node id that was active at the last start, or else the signer of the newest
-    /// envelope. Blocks on disk I/O.
+    /// Returns the id of the node that this database belongs to, as recorded at its last start. If none is recorded,
+    /// returns the signer of the newest envelope. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].

@@ -11,8 +11,8 @@ use std::path::Path;
 /// Name of the file, in the data directory, that records the envelope log's size in order to detect data loss.
 pub const FILE: &str = "node.anchor";
 
-/// Contents of `node.anchor`: the log's id and its number of durable envelopes, kept outside the database to detect
-/// data loss.
+/// Number of envelopes safely written to disk, with the id of their log. Stored outside the database, in the file
+/// `node.anchor`, so that lost envelopes are detected at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DurableEnvelopeCount {
     pub(super) log: [u8; 16],

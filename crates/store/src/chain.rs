@@ -9,15 +9,14 @@ use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 
 const STATE: &str = "state";
 const WAL: &str = "wal/";
-/// Size in bytes at which a page of consensus blocks read from the database is full. A page holds a few dozen typical
-/// blocks, which take milliseconds to verify.
+/// Approximate maximum bytes of consensus blocks returned by one database read: a few dozen typical blocks.
 const PAGE_BYTES: usize = 64 << 10;
 
 /// Stored consensus state of the federation, excluding blocks and the write-ahead log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct PersistedChain {
-    /// Number of federation joins and leaves (`MembershipSnapshot::term`) when this state was stored. Used to detect state left
-    /// over from an earlier membership.
+    /// Number of times that this node had joined or left a federation when this state was saved. A mismatch with the
+    /// current count shows that the state is from an earlier membership.
     pub term: u64,
     /// Genesis (founding) document of the federation, or the draft of it that this node signed.
     pub genesis: Option<SignedGenesis>,

@@ -90,9 +90,9 @@ impl Keystore {
     pub fn load_or_generate(&self) -> Result<Arc<Vec<StoredIdentity>>, KeystoreError> {
         let held = self.lock_data_key();
         let key = held.as_ref();
-        let mut identities = self.recover_and_read_identities(key)?;
+        let mut identities = self.read_identities_with_crash_recovery(key)?;
         if identities.is_empty() {
-            self.ensure_never_had_identities()?;
+            self.ensure_no_lost_identities()?;
             let first = self.create_identity(None, key)?;
             self.write_active_id(first.info.node_id)?;
             identities.push(first);
@@ -109,9 +109,9 @@ impl Keystore {
         if !self.dir.exists() {
             return Ok(Arc::default());
         }
-        let identities = self.recover_and_read_identities(held.as_ref())?;
+        let identities = self.read_identities_with_crash_recovery(held.as_ref())?;
         if identities.is_empty() {
-            self.ensure_never_had_identities()?;
+            self.ensure_no_lost_identities()?;
             return Ok(Arc::default());
         }
         self.resolve_active_identity(identities)
@@ -132,9 +132,9 @@ impl Keystore {
         }
         let held = self.lock_data_key();
         let key = held.as_ref();
-        let mut identities = self.recover_and_read_identities(key)?;
+        let mut identities = self.read_identities_with_crash_recovery(key)?;
         if identities.is_empty() {
-            self.ensure_never_had_identities()?;
+            self.ensure_no_lost_identities()?;
         }
         if identities.len() >= IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
@@ -157,7 +157,7 @@ impl Keystore {
     pub fn activate(&self, id: NodeId) -> Result<IdentityInfo, KeystoreError> {
         let held = self.lock_data_key();
         let identities =
-            self.resolve_active_identity(self.recover_and_read_identities(held.as_ref())?)?;
+            self.resolve_active_identity(self.read_identities_with_crash_recovery(held.as_ref())?)?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
         let identity = found.ok_or(KeystoreError::Unknown(id))?;
         if let Some(rotation) = &identity.info.rotation {
@@ -177,8 +177,9 @@ impl Keystore {
         KeystoreError::Empty { dir: self.dir.clone() }
     }
 
-    /// Runs crash recovery and reads all identities with their rotation records, without determining the active one.
-    fn recover_and_read_identities(
+    /// Cleans up after any interrupted write, then reads all signing keys (identities) and their key rotation records.
+    /// Does not mark any of them as active.
+    fn read_identities_with_crash_recovery(
         &self,
         key: Option<&CipherKey>,
     ) -> Result<Vec<StoredIdentity>, KeystoreError> {
@@ -231,13 +232,14 @@ impl Keystore {
     }
 
     /// Checks that an empty keystore never held identities. If it did, generating a new one would change the node id.
-    fn ensure_never_had_identities(&self) -> Result<(), KeystoreError> {
+    fn ensure_no_lost_identities(&self) -> Result<(), KeystoreError> {
         let active = self.dir.join(ACTIVE);
         let was_there = active.exists() || !self.cache.load().is_empty();
         if was_there { Err(KeystoreError::Lost { active }) } else { Ok(()) }
     }
 
-    /// Resolves the active identity and updates the cache.
+    /// Determines which of `identities` is the current signing key, from the `active` file and any key rotations.
+    /// Caches and returns the identities, with that one first.
     fn resolve_active_identity(
         &self,
         identities: Vec<StoredIdentity>,

@@ -31,7 +31,7 @@ fn usage_receipt_row_key(provider: PublicKey, consumer: PublicKey) -> String {
 }
 
 /// Sums usage ledger entries by day, account, machine and model.
-fn sum_by_daily_usage_key(
+fn aggregate_daily_usage(
     postings: impl Iterator<Item = LedgerEntry>,
 ) -> BTreeMap<String, LedgerEntry> {
     let mut sums = BTreeMap::<String, LedgerEntry>::new();
@@ -42,13 +42,13 @@ fn sum_by_daily_usage_key(
     sums
 }
 
-/// Adds usage debits, and their matching credits, to the ledger's daily totals.
+/// Adds token usage to the daily totals of the usage ledger. Each debit also gets a matching credit (double entry).
 pub(super) fn add_to_daily_totals(
     write: &WriteTransaction,
     debits: &[&LedgerEntry],
 ) -> Result<(), redb::Error> {
     let Some(first) = debits.first() else { return Ok(()) };
-    let sums = sum_by_daily_usage_key(debits.iter().flat_map(|debit| debit.to_double_entries()));
+    let sums = aggregate_daily_usage(debits.iter().flat_map(|debit| debit.to_double_entries()));
     let mut table = write.open_table(KeyValueTable::Ledger.redb_definition())?;
     let mut has_grown = false;
     for (key, mut sum) in sums {
@@ -73,7 +73,7 @@ fn api_key_removal_batch(keys: &[StoredApiKey]) -> KeyValueWriteBatch {
     batch
 }
 
-/// Suspends every API key that has a secret (not the accounts of federation members), after a backup is restored.
+/// Suspends all client API keys after a backup is restored. The accounts of federation peers stay active.
 pub(super) fn suspend_all_api_keys(write: &WriteTransaction) -> Result<(), redb::Error> {
     let mut batch = KeyValueWriteBatch::default();
     for row in write.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
@@ -89,8 +89,8 @@ pub(super) fn suspend_all_api_keys(write: &WriteTransaction) -> Result<(), redb:
 }
 
 impl Store {
-    /// Records usage in the ledger for a request that stores no signed envelope. The write is queued on return, and
-    /// durable when the future resolves.
+    /// Records the token usage of a request for which no signed answer is stored. The write is queued at once, and is
+    /// durable when the returned future resolves.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
@@ -106,7 +106,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn load_api_key_budgets(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
+    pub fn load_api_key_registry(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
         let mut keys = self.rows_with_prefix(KeyValueTable::Keys, "")?;
         if let Some(dir) = &self.shared.data_dir {
             let revoked = revoked::take_revoked_api_keys(dir, &mut keys)
@@ -148,7 +148,8 @@ impl Store {
         self.usage_totals_with_key_prefix(day, &day_key(day))
     }
 
-    /// Reads a day's usage totals whose row keys start with `prefix`, including charges still in the write-ahead log.
+    /// Reads one day's token usage totals whose database keys start with `prefix`, including usage that is so far only
+    /// in the write-ahead log.
     fn usage_totals_with_key_prefix(
         &self,
         day: u32,
@@ -175,7 +176,7 @@ impl Store {
                     all.push(parse_json_row(key.value(), json.value())?);
                 }
             }
-            let sums = sum_by_daily_usage_key(all.into_iter()).into_iter();
+            let sums = aggregate_daily_usage(all.into_iter()).into_iter();
             Ok(sums.filter(|(key, _)| key.starts_with(prefix)).map(|(_, sum)| sum).collect())
         })
     }
@@ -185,7 +186,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn usage_exchanged_with(
+    pub fn usage_provided_and_consumed(
         &self,
         member: PublicKey,
     ) -> Result<(UsageCounters, UsageCounters), StoreError> {

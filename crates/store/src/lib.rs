@@ -48,10 +48,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use bizra_domain::ledger::AnswerAttribution;
+use bizra_domain::ledger::PrivateAnswerMetadata;
 use bizra_os::clock;
 use bizra_os::machine::available_disk_bytes;
-use bizra_proof::envelope::log::ErasureSelection;
+use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
     EnvelopeId, EnvelopeLogPageQuery, EnvelopeRetentionPolicy, EnvelopeSummary,
     ImplausibleSystemClock,
@@ -185,8 +185,8 @@ pub enum NonceCheckResult {
     Seen,
 }
 
-/// Stored replay protection state: the nonces of recently accepted envelopes, and the cutoff times before which nonces
-/// may be missing.
+/// Stored state for detecting an envelope that is submitted twice (a replay attack): the nonces of recently accepted
+/// envelopes, and the times before which that list is incomplete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredReplayWindow {
     /// Nonces with their expiry, in Unix milliseconds.
@@ -199,7 +199,7 @@ pub struct StoredReplayWindow {
     pub unknown_until_ms: i64,
 }
 
-/// Storage backend: files on disk, or a test double.
+/// Database file, disk and clock operations that the store depends on; replaceable in tests.
 struct StoreIoBackend {
     /// Opens the database, at startup and after an error. An argument of `true` requests a full integrity check.
     open: Box<dyn Fn(bool) -> Result<Database, String> + Send>,
@@ -342,7 +342,7 @@ struct SharedStoreState {
     loss: ArcSwapOption<String>,
     /// Whether only the metadata and hashes of new envelopes are stored, without their text.
     discards_bodies: AtomicBool,
-    /// Counter that identifies the current writer thread; a thread exits once it changes.
+    /// Number of the current database writer thread. Changing it tells the previous thread to exit.
     generation: AtomicU64,
     /// Time at which the writer began its current batch; `None` while idle.
     writing_since: Mutex<Option<Instant>>,
@@ -511,7 +511,7 @@ impl Store {
     /// rewrite is tried again in the background.
     pub async fn erase_envelopes_and_rewrite(
         &self,
-        erasure: ErasureSelection,
+        erasure: EnvelopesToErase,
     ) -> Result<u64, StoreError> {
         let WriteOpResult::Erased(erased) =
             self.submit_write_and_wait(WriteOp::Erase(erasure)).await?
@@ -531,11 +531,11 @@ impl Store {
         summary: EnvelopeSummary,
         entry: Hash,
         json: Vec<u8>,
-        attribution: Option<AnswerAttribution>,
+        attribution: Option<PrivateAnswerMetadata>,
     ) -> Result<AppendOutcome, StoreError> {
         let (json, attribution) = match self.stores_envelope_bodies() {
             true => (json, attribution),
-            false => (Vec::new(), attribution.map(|it| AnswerAttribution { salt: None, ..it })),
+            false => (Vec::new(), attribution.map(|it| PrivateAnswerMetadata { salt: None, ..it })),
         };
         match self
             .submit_write_and_wait(WriteOp::Append {
@@ -570,8 +570,8 @@ impl Store {
         }
     }
 
-    /// Resets replay protection. Envelopes dated up to `until_ms` are treated as possible replays from then on. Returns
-    /// once the write is durable.
+    /// Marks the stored nonces as incomplete up to `until_ms` (Unix milliseconds), so that envelopes dated up to then
+    /// count as possible replay attacks. Returns once the write is durable.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
@@ -604,12 +604,15 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn envelope_owner(&self, id: EnvelopeId) -> Result<Option<String>, StoreError> {
+    pub fn account_allowed_to_read_envelope(
+        &self,
+        id: EnvelopeId,
+    ) -> Result<Option<String>, StoreError> {
         if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
         {
-            return Ok(record.owner_account().map(str::to_owned));
+            return Ok(record.account_with_read_access().map(str::to_owned));
         }
-        self.read(|read| log::find_owner_account(read, id))
+        self.read(|read| log::find_account_with_read_access(read, id))
     }
 
     /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on disk I/O.
@@ -647,8 +650,8 @@ impl Store {
         Ok(turns)
     }
 
-    /// Waits until no other caller is appending a turn to this conversation, and returns the lock guard. The store owns the
-    /// lock, not an actor, because a write can still be in progress after the actor that began it has restarted.
+    /// Locks a conversation, so that only one caller at a time appends a turn to it. The lock is in the store because a
+    /// write can outlive the actor that began it.
     pub async fn lock_conversation(&self, conversation: &str) -> tokio::sync::MutexGuard<'_, ()> {
         let hash = blake3::hash(conversation.as_bytes()).as_bytes()[0];
         self.conversation_locks[usize::from(hash) % self.conversation_locks.len()].lock().await
@@ -807,8 +810,8 @@ impl Drop for Store {
     }
 }
 
-/// Runs the writer loop until a newer writer thread replaces this `generation` or the queue is closed. The writer is
-/// dropped with the queue.
+/// Runs the database writer on this thread until its queue is closed or a newer thread replaces it. `generation` is
+/// this thread's number. Drops the writer once the queue is closed.
 fn run_writer(writer: &LockedWriterAndQueue, generation: Option<u64>) {
     let mut slot = writer.lock().unwrap_or_else(|poisoned| {
         writer.clear_poison();

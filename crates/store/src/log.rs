@@ -8,9 +8,9 @@
 use std::cell::RefCell;
 use std::io::{self, Read};
 
-use bizra_domain::ledger::{AnswerAttribution, account_from_owner_id};
+use bizra_domain::ledger::{PrivateAnswerMetadata, account_from_client_storage_id};
 use bizra_os::clock;
-use bizra_proof::envelope::log::ErasureSelection;
+use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
     ENVELOPE_BYTES_MAX, EnvelopeId, EnvelopeLogPageQuery, EnvelopeRetentionPolicy, EnvelopeSummary,
     SealedEnvelope,
@@ -30,9 +30,9 @@ use super::{
     AppendOutcome, BATCH_BYTES_MAX, BATCH_MAX, begin_durable_write, missing_table_as_none, wal,
 };
 
-/// Table from sequence number to append time and compressed envelope JSON. The time is by the [`EnvelopeRetentionClock`], in
-/// big-endian Unix milliseconds. Format 1 had a table of this name with other types, so versions that know only format
-/// 1 reject the store.
+/// Main table of the envelope log: sequence number to append time (big-endian Unix milliseconds, from the
+/// [`EnvelopeRetentionClock`]) and compressed envelope JSON. Store format 1 used this table name with other types,
+/// which makes older releases reject the file.
 const ENVELOPES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("envelopes");
 /// Table from envelope id to sequence number and metadata, so that listing and parent lookups read no payloads.
 const HEADS: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeSummary::BYTES])> =
@@ -58,8 +58,8 @@ const STALE: &str = "stale";
 /// Estimated storage overhead per envelope in bytes: its metadata, both index entries and slack.
 const HEAD_BYTES: u64 = 256;
 
-/// Maximum entries pruned per transaction: more than one transaction can add, yet few enough to keep it short after the
-/// retention limit is lowered.
+/// Maximum number of old envelopes deleted per transaction. Larger than the number that one transaction can add, so
+/// that deletion keeps up, but small enough to keep the transaction short.
 const PRUNED_MAX: usize = wal::RECORDS_MAX + 2 * BATCH_MAX;
 
 /// Tables of the envelope log, open for writing.
@@ -95,7 +95,7 @@ impl<'t> EnvelopeLogTables<'t> {
         head: &EnvelopeSummary,
         entry: &Hash,
         json: &[u8],
-        attribution: Option<&AnswerAttribution>,
+        attribution: Option<&PrivateAnswerMetadata>,
         logged_ms: i64,
     ) -> Result<AppendOutcome, redb::Error> {
         let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
@@ -117,7 +117,7 @@ impl<'t> EnvelopeLogTables<'t> {
     pub(super) fn append_encoded<'a>(
         &mut self,
         rows: impl IntoIterator<
-            Item = (&'a EnvelopeSummary, &'a Hash, &'a [u8], Option<&'a AnswerAttribution>),
+            Item = (&'a EnvelopeSummary, &'a Hash, &'a [u8], Option<&'a PrivateAnswerMetadata>),
         >,
     ) -> Result<(), redb::Error> {
         let mut bytes = self.size_bytes()?;
@@ -151,23 +151,24 @@ impl<'t> EnvelopeLogTables<'t> {
     }
 
     /// Erases the selected envelopes, keeping only the timestamp of each log entry. Returns how many were erased.
-    pub(super) fn erase(&mut self, erasure: &ErasureSelection) -> Result<u64, redb::Error> {
+    pub(super) fn erase(&mut self, erasure: &EnvelopesToErase) -> Result<u64, redb::Error> {
         let mut numbers = Vec::new();
         match erasure {
-            ErasureSelection::Ids(ids) => {
+            EnvelopesToErase::Ids(ids) => {
                 for id in ids {
                     numbers.extend(self.heads.get(&id.0)?.map(|row| row.value().0));
                 }
             }
-            ErasureSelection::Owner(account) => {
+            EnvelopesToErase::Owner(account) => {
                 for row in self.owners.iter()? {
                     let (number, owner) = row?;
                     numbers.extend(
-                        (account_from_owner_id(owner.value()) == account).then(|| number.value()),
+                        (account_from_client_storage_id(owner.value()) == account)
+                            .then(|| number.value()),
                     );
                 }
             }
-            ErasureSelection::All => numbers.extend(0..self.envelope_count()?),
+            EnvelopesToErase::All => numbers.extend(0..self.envelope_count()?),
         }
         let (mut erased, mut bytes) = (0, self.size_bytes()?);
         for number in numbers {
@@ -297,7 +298,7 @@ pub(super) fn find_envelope_json(
     Ok(entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?.flatten())
 }
 
-pub(super) fn find_owner_account(
+pub(super) fn find_account_with_read_access(
     read: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<String>, redb::Error> {
@@ -406,7 +407,7 @@ pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::
 
 /// Log table of format 1: envelope id to uncompressed JSON.
 const V1_ENVELOPES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes");
-/// The format 1 log table, renamed during migration.
+/// Envelope table of store format 1, under the temporary name that it has while it is being migrated.
 const V1_MIGRATING: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes_1");
 /// Envelope metadata table of store format 1; its rows are rebuilt during migration.
 const V1_HEADS: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
@@ -454,10 +455,10 @@ fn begin_v1_migration(db: &Database) -> Result<(), redb::Error> {
     Ok(write.commit()?)
 }
 
-type UnmigratedEnvelopes = Result<Vec<(i64, EnvelopeId)>, String>;
+type EnvelopeTimesAndIdsResult = Result<Vec<(i64, EnvelopeId)>, String>;
 
 /// Lists the envelopes that still have to be migrated from the version 1 table, oldest first.
-fn list_unmigrated_envelopes(db: &Database) -> Result<UnmigratedEnvelopes, redb::Error> {
+fn list_unmigrated_envelopes(db: &Database) -> Result<EnvelopeTimesAndIdsResult, redb::Error> {
     let read = db.begin_read()?;
     let Some(table) = missing_table_as_none(read.open_table(V1_MIGRATING))? else {
         return Ok(Ok(Vec::new()));
@@ -526,8 +527,8 @@ fn transparency_log_entry_hash(json: &[u8]) -> Result<Hash, String> {
 /// Maximum transparency log entries per transaction of [`backfill_transparency_log`].
 const BACKFILL_BATCH_MAX: usize = 4096;
 
-/// Backfills the transparency log of a format 2 store, in transactions of bounded size. Resumes after an interruption.
-/// Envelopes pruned earlier cannot be proven and get an [`UNKNOWN_ENTRY`].
+/// Adds the existing envelopes of an older store (format 2) to the transparency log, in batches. Resumes after an
+/// interruption. An envelope that was already deleted gets the placeholder [`UNKNOWN_ENTRY`].
 ///
 /// # Errors
 /// A database error, or a message that names the corrupt entry.

@@ -2,8 +2,8 @@
 //! writer transaction, so concurrent updates and crashes lose none.
 
 use bizra_domain::preference::{
-    ForgetScope, PreferenceLimitError, PreferenceLimits, PreferenceObservationResult,
-    PreferenceProfile, PreferenceSubjectId, PreferenceSubjectPagination, ValidatedPreference,
+    PreferenceLimitError, PreferenceLimits, PreferenceObservationResult, PreferenceProfile,
+    PreferenceSubjectId, PreferenceSubjectPagination, PreferencesToDelete, ValidatedPreference,
 };
 use redb::{ReadableTable, ReadableTableMetadata, StorageError, TableDefinition, WriteTransaction};
 
@@ -73,7 +73,7 @@ impl Store {
     pub async fn forget_preferences(
         &self,
         subject: PreferenceSubjectId,
-        selection: ForgetScope,
+        selection: PreferencesToDelete,
     ) -> Result<usize, StoreError> {
         match self.submit_write_and_wait(WriteOp::ForgetPreferences { subject, selection }).await? {
             WriteOpResult::Preference(PreferenceWriteOutcome::Forgotten(count)) => Ok(count),
@@ -198,14 +198,14 @@ impl<'t> PreferenceTable<'t> {
     pub(super) fn forget(
         &mut self,
         subject: &PreferenceSubjectId,
-        selection: &ForgetScope,
+        selection: &PreferencesToDelete,
     ) -> Result<PreferenceWriteOutcome, redb::Error> {
         let Some(known) = self.get(subject)? else {
             return Ok(PreferenceWriteOutcome::Forgotten(0));
         };
         let mut profile = match PreferenceProfile::from_bytes(&known) {
             Ok(profile) => profile,
-            Err(_) if *selection == ForgetScope::All => PreferenceProfile::default(),
+            Err(_) if *selection == PreferencesToDelete::All => PreferenceProfile::default(),
             Err(error) => return Ok(PreferenceWriteOutcome::Damaged(error.to_string())),
         };
         let count = profile.forget(selection);

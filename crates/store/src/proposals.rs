@@ -29,10 +29,10 @@ const SOURCES: TableDefinition<'_, (SourceNodeIdKey, u64), ProposalKey> =
 /// Table of the number of stored proposals per source node.
 const COUNTS: TableDefinition<'_, SourceNodeIdKey, u64> =
     TableDefinition::new("proposal_source_counts");
-/// Table from the id of each pattern with a committed proposal to the height (number) of its latest decision.
+/// Table from pattern id to the height (sequence number) of the latest consensus decision that accepted the pattern.
 const PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
-/// Table of two counters: the height (number) of the latest proposal decision that this node made alone, without a
-/// federation, and the latest proposal sequence number.
+/// Table of two counters: `height` numbers the decisions on proposals that this node made without a federation, and
+/// `number` numbers the stored proposals.
 const CHAIN: TableDefinition<'_, &str, u64> = TableDefinition::new("decision_chain");
 const HEIGHT: &str = "height";
 const NUMBER: &str = "number";
@@ -134,7 +134,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn decision_counts(&self) -> Result<ConsensusDecisionCounts, StoreError> {
+    pub fn consensus_decision_counts(&self) -> Result<ConsensusDecisionCounts, StoreError> {
         self.read(|begun| {
             let chain = missing_table_as_none(begun.open_table(CHAIN))?;
             let height = match &chain {

@@ -11,7 +11,8 @@ use super::{NonceCheckResult, StoredReplayWindow, missing_table_as_none};
 /// Maximum expired nonces removed per transaction, which keeps it short after a long idle period.
 const EXPIRED_MAX: usize = 512;
 
-/// Maximum entries scanned per envelope id: senders choose their ids, and many keys may use the same one.
+/// Maximum rows scanned when checking whether an envelope id was already accepted. Senders choose the ids, so any
+/// number of senders could use the same one.
 const SAME_ID_MAX: usize = 16;
 
 /// Table from nonce (sender's public key and envelope id) to its expiry, in Unix milliseconds.
@@ -48,18 +49,22 @@ impl<'t> ReplayProtectionTables<'t> {
         content_hash: &[u8; 32],
         expires_ms: i64,
     ) -> Result<NonceCheckResult, redb::Error> {
-        let key = sender_index_key(nonce);
+        let key = nonce_key_sender_first(nonce);
         if self.nonces.get(&key)?.is_some() {
             return Ok(NonceCheckResult::Seen);
         }
         self.nonces.insert(&key, expires_ms)?;
         self.expiries.insert((expires_ms, &key), ())?;
-        self.contents.insert(&nonce_table_key(nonce), content_hash)?;
+        self.contents.insert(&nonce_key_envelope_id_first(nonce), content_hash)?;
         Ok(NonceCheckResult::New)
     }
 
-    /// Resets replay protection. Envelopes dated up to `until_ms` are treated as possible replays from then on.
-    pub(super) fn mark_history_unknown_until(&mut self, until_ms: i64) -> Result<(), redb::Error> {
+    /// Marks the stored nonces as incomplete up to `until_ms` (Unix milliseconds), so that envelopes dated up to then
+    /// count as possible replay attacks.
+    pub(super) fn mark_nonces_incomplete_until(
+        &mut self,
+        until_ms: i64,
+    ) -> Result<(), redb::Error> {
         self.meta.remove(CLOSED_UNTIL)?;
         self.meta.insert(UNKNOWN_UNTIL, until_ms)?;
         Ok(())
@@ -81,14 +86,14 @@ impl<'t> ReplayProtectionTables<'t> {
             };
             self.expiries.remove((expires_ms, &key))?;
             self.nonces.remove(&key)?;
-            self.contents.remove(&nonce_table_key(&nonce_from_key(&key)))?;
+            self.contents.remove(&nonce_key_envelope_id_first(&nonce_from_key(&key)))?;
         }
         Ok(())
     }
 }
 
-/// Loads at most `nonces_max` live nonces, latest expiry first. If there are more, the eviction cutoff is raised to the
-/// latest omitted expiry, so that omitted nonces cannot be replayed.
+/// Loads at most `nonces_max` unexpired nonces, latest expiry first. If some do not fit, raises the returned
+/// `closed_until_ms` to their latest expiry, so that their envelopes are rejected rather than accepted twice.
 pub(super) fn load_replay_window(
     read: &ReadTransaction,
     nonces_max: usize,
@@ -132,7 +137,9 @@ pub(super) fn was_envelope_accepted(
     let (first, last) = ([0; 32], [0xff; 32]);
     let (first, last) = (Nonce { public_key: first, id }, Nonce { public_key: last, id });
     for entry in table
-        .range::<&[u8; 48]>(&nonce_table_key(&first)..=&nonce_table_key(&last))?
+        .range::<&[u8; 48]>(
+            &nonce_key_envelope_id_first(&first)..=&nonce_key_envelope_id_first(&last),
+        )?
         .take(SAME_ID_MAX)
     {
         if entry?.1.value() == content_hash {
@@ -142,7 +149,7 @@ pub(super) fn was_envelope_accepted(
     Ok(false)
 }
 
-fn sender_index_key(nonce: &Nonce) -> [u8; 48] {
+fn nonce_key_sender_first(nonce: &Nonce) -> [u8; 48] {
     let mut key = [0; 48];
     key[..32].copy_from_slice(&nonce.public_key);
     key[32..].copy_from_slice(&nonce.id.0);
@@ -156,7 +163,7 @@ fn nonce_from_key(key: &[u8; 48]) -> Nonce {
     nonce
 }
 
-fn nonce_table_key(nonce: &Nonce) -> [u8; 48] {
+fn nonce_key_envelope_id_first(nonce: &Nonce) -> [u8; 48] {
     let mut key = [0; 48];
     key[..16].copy_from_slice(&nonce.id.0);
     key[16..].copy_from_slice(&nonce.public_key);

@@ -14,7 +14,7 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::AnswerAttribution;
+use bizra_domain::ledger::PrivateAnswerMetadata;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeSummary};
 use bizra_proof::tlog::Hash;
 use redb::{ReadTransaction, WriteTransaction};
@@ -76,17 +76,18 @@ pub(super) struct WalRecord {
     pub(super) number: u64,
     pub(super) head: EnvelopeSummary,
     pub(super) entry: Hash,
-    pub(super) attribution: Option<AnswerAttribution>,
+    pub(super) attribution: Option<PrivateAnswerMetadata>,
     /// Timestamp and compressed envelope JSON, from [`log::encode_envelope_row`].
     pub(super) packed: Vec<u8>,
 }
 
 impl WalRecord {
-    pub(super) fn owner_account(&self) -> Option<&str> {
+    pub(super) fn account_with_read_access(&self) -> Option<&str> {
         self.attribution.as_ref()?.owner.as_deref()
     }
 
-    /// Appends the encoded record to `out`, with a checksum bound to the log id `log_id`.
+    /// Serializes the record and appends it to `out`. The checksum covers the transparency log's id `log_id`, so that
+    /// another store rejects the record.
     pub(super) fn encode(&self, log_id: &[u8; 16], out: &mut Vec<u8>) {
         // Cannot fail: the fields are strings and numbers.
         let attribution = serde_json::to_vec(&self.attribution).unwrap_or_default();
@@ -133,9 +134,9 @@ fn checksum(log: &[u8; 16], body: &[u8]) -> [u8; 32] {
     blake3::Hasher::new().update(log).update(body).finalize().into()
 }
 
-/// Returns the write-ahead log records in `bytes` that are not yet in the tables, and the number of acknowledged
-/// envelopes missing from both. Records after a corrupt one are salvaged and renumbered: no signed checkpoint covers
-/// them yet.
+/// Parses the write-ahead log `bytes` for crash recovery. Returns the records that are not yet in the database, and the
+/// number of envelopes that were reported as stored but are lost. Valid records after a corrupt one are kept and
+/// renumbered, which is safe because no signed checkpoint covers them yet.
 pub(super) fn read_unapplied_records(
     read: &ReadTransaction,
     mut bytes: &[u8],

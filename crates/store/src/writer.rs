@@ -12,10 +12,10 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use bizra_domain::federation::ProposalRetentionLimits;
-use bizra_domain::ledger::{AnswerAttribution, LedgerEntry};
-use bizra_domain::preference::{ForgetScope, PreferenceSubjectId};
+use bizra_domain::ledger::{LedgerEntry, PrivateAnswerMetadata};
+use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_gates::trust::SenderKey;
-use bizra_proof::envelope::log::ErasureSelection;
+use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeRetentionClock, EnvelopeRetentionPolicy, EnvelopeSummary};
 use bizra_proof::id::NodeId;
 use bizra_proof::replay::Nonce;
@@ -55,9 +55,9 @@ pub(super) enum WriteOp {
         head: EnvelopeSummary,
         entry: Hash,
         json: Vec<u8>,
-        attribution: Option<Box<AnswerAttribution>>,
+        attribution: Option<Box<PrivateAnswerMetadata>>,
     },
-    Erase(ErasureSelection),
+    Erase(EnvelopesToErase),
     /// Compacts the database file by replacing it with a copy that has no free pages.
     Rewrite,
     Charge(LedgerEntry),
@@ -76,7 +76,7 @@ pub(super) enum WriteOp {
     ObservePreference(Box<QueuedPreferenceChoice>),
     ForgetPreferences {
         subject: PreferenceSubjectId,
-        selection: ForgetScope,
+        selection: PreferencesToDelete,
     },
     Patterns(PatternWriteBatch),
     RepairPatterns,
@@ -210,8 +210,8 @@ impl StoreWriter {
         writer
     }
 
-    /// Processes write jobs until a newer writer thread replaces this `generation`. Returns `Break` when the queue is
-    /// closed.
+    /// Processes queued writes until a newer writer thread replaces this one, whose number is `generation`. Returns
+    /// `Break` when the queue is closed.
     pub(super) fn process_write_jobs(
         &mut self,
         jobs: &Receiver<WriteJob>,
@@ -420,8 +420,8 @@ impl StoreWriter {
         }
     }
 
-    /// Checks that the disk has space to apply the write-ahead log, which may use the reserved minimum of free space.
-    /// Applying it must not be attempted on a completely full disk, because redb fails all reads after a failed write.
+    /// Checks that the disk has room to copy the write-ahead log into the database. Below the configured minimum of
+    /// free space, a successful test write is enough. Needed because redb fails all reads after a failed write.
     fn check_space_for_wal(&self) -> Result<(), StoreError> {
         self.medium.check_free_space().or_else(|full| (self.medium.probe)().map_err(|_| full))
     }
@@ -562,8 +562,8 @@ impl StoreWriter {
         Ok(outcomes)
     }
 
-    /// Reopens the file if the disk accepts writes, since a redb database is unusable after an error. It recovers to
-    /// the last acknowledged transaction, or to the failed one if that reached the disk completely.
+    /// Reopens the database after a write error, once the disk accepts writes again; redb is unusable until then. All
+    /// committed transactions are kept, and so is the failed one if it reached the disk completely.
     fn try_reopen_database(&mut self) {
         if let Err(refusal) = self.check_file_unchanged() {
             self.broken = Some(refusal);
@@ -704,15 +704,15 @@ fn run_transaction<'a>(
                 WriteOp::ResetReplayWindow(until_ms) => {
                     let window =
                         get_or_open_table(&mut window, || ReplayProtectionTables::open(&write))?;
-                    window.mark_history_unknown_until(*until_ms)?;
+                    window.mark_nonces_incomplete_until(*until_ms)?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::SetOwner(owner) => {
-                    MetadataTable::open(&write)?.set_owner(*owner)?;
+                    MetadataTable::open(&write)?.set_owning_node_id(*owner)?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::AcceptCopy => {
-                    MetadataTable::open(&write)?.clear_copy_and_loss_markers()?;
+                    MetadataTable::open(&write)?.clear_db_copy_and_data_loss_flags()?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::PruneLog => {

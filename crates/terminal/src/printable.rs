@@ -7,13 +7,13 @@ use serde_json::Value;
 /// Escapes text for a single line: control characters, including newlines and tabs, and bidirectional and invisible
 /// characters.
 pub fn escape_line(text: &str) -> String {
-    escape_except(text, |c| !c.is_control() && !is_invisible_or_bidi(c))
+    escape_chars_unless(text, |c| !c.is_control() && !is_invisible_or_bidi(c))
 }
 
 /// Escapes multi-line text. Keeps newlines, tabs and zero-width joiners and spaces, which some scripts and emoji need.
 pub fn escape_multiline_text(text: &str) -> String {
     let is_plain = |c: char| matches!(c, '\n' | '\t') || !c.is_control();
-    escape_except(text, |c| is_plain(c) && !is_bidi_or_separator(c))
+    escape_chars_unless(text, |c| is_plain(c) && !is_bidi_or_separator(c))
 }
 
 /// Formats JSON with a trailing newline, pretty-printed if `is_pretty`. Control and bidirectional characters that JSON
@@ -36,7 +36,7 @@ pub fn format_terminal_safe_json(value: &Value, is_pretty: bool) -> String {
     text
 }
 
-fn escape_except(text: &str, is_plain: impl Fn(char) -> bool) -> String {
+fn escape_chars_unless(text: &str, is_plain: impl Fn(char) -> bool) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
         if is_plain(c) {

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
 use bizra_agents::place::{
-    AgentHostingLimits, AgentRegistry, AgentReply, AgentWritesAndReplies, PersistedAgentEntry,
+    AgentHostingLimits, AgentRegistry, AgentRegistryChanges, AgentReply, PersistedAgentEntry,
 };
 use bizra_config::AgentsConfig;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
@@ -107,7 +107,7 @@ impl AgentJournal {
     pub(super) async fn apply_and_persist(
         self: &Arc<Self>,
         code: Option<&SandboxedComponent>,
-        transition: impl FnOnce(&AgentRegistry) -> Result<AgentWritesAndReplies, AgentError>,
+        transition: impl FnOnce(&AgentRegistry) -> Result<AgentRegistryChanges, AgentError>,
     ) -> Result<(), AgentError> {
         let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
         if loaded.is_stale {
@@ -124,7 +124,8 @@ impl AgentJournal {
         if changes.rows.is_empty() {
             return Ok(());
         }
-        let (batch, journal) = (to_row_batch(&loaded.place, &changes, code), Arc::clone(self));
+        let (batch, journal) =
+            (agent_changes_to_write_batch(&loaded.place, &changes, code), Arc::clone(self));
         // Spawned, so that memory stays consistent with the disk even if the caller is cancelled.
         let written = tokio::spawn(async move {
             loaded.is_stale = true;
@@ -142,7 +143,7 @@ impl AgentJournal {
     /// failures.
     pub(super) async fn apply_and_persist_with_retry(
         self: &Arc<Self>,
-        transition: impl Fn(&AgentRegistry) -> AgentWritesAndReplies,
+        transition: impl Fn(&AgentRegistry) -> AgentRegistryChanges,
     ) {
         while self.apply_and_persist(None, |place| Ok(transition(place))).await.is_err() {
             tokio::time::sleep(TICK).await;
@@ -158,12 +159,12 @@ impl AgentJournal {
     }
 }
 
-fn to_row_batch(
+fn agent_changes_to_write_batch(
     registry: &AgentRegistry,
-    changes: &AgentWritesAndReplies,
+    changes: &AgentRegistryChanges,
     code: Option<&SandboxedComponent>,
 ) -> KeyValueWriteBatch {
-    let (mut batch, none) = (KeyValueWriteBatch::default(), AgentWritesAndReplies::default());
+    let (mut batch, none) = (KeyValueWriteBatch::default(), AgentRegistryChanges::default());
     for (key, row) in &changes.rows {
         match row {
             Some(row) => batch.put(KeyValueTable::Agents, key, &(key, row)),

@@ -17,8 +17,8 @@ use crate::actor::{ChildProcesses, output_or_panic, run_blocking};
 use crate::adapters::sandbox::{Sandbox, SandboxBinaryLocator};
 use crate::messages::supervisor::{ActorFailure, ActorInfo, ActorState, FAILURES_MAX};
 
-/// Idle timeout of a sandbox process whose WebAssembly component no agent on this node uses. The process is not stopped at
-/// once, because an agent that uses the component may be migrating here.
+/// Time for which an unused sandbox process is kept running, in case an agent that needs its WebAssembly component is
+/// migrating to this node.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// WebAssembly component, compiled in its sandbox process.

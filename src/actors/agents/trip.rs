@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::{Agent, AgentError};
 use bizra_agents::permit::{AgentPermit, is_valid_signature};
 use bizra_agents::place::{
-    AgentMigrationTarget, AgentRecord, AgentRegistry, AgentWritesAndReplies, HOME,
+    AgentMigrationTarget, AgentRecord, AgentRegistry, AgentRegistryChanges, HOME,
 };
 use bizra_agents::turn::{CODE_BYTES_MAX, wasm_component_digest};
 use bizra_domain::gossip::roster::SignedPeerRecord;
@@ -111,14 +111,15 @@ impl AgentRuntime {
         }
     }
 
-    /// Records a kill request, since the agent may still be migrating here.
+    /// Remembers that `home_node` asked to kill its agent `id`, so that the agent is also stopped if it arrives here
+    /// after the request.
     fn remember_kill_request(&self, home_node: &str, id: &str) {
         let mut kills = self.kills.lock().unwrap_or_else(PoisonError::into_inner);
         kills.push_front((home_node.to_owned(), format!("{id:.64}")));
         kills.truncate(KILLS_MAX);
     }
 
-    /// Whether this is a visiting agent whose home node has killed it or left the federation.
+    /// Whether the agent migrated here and the node that launched it has since killed it or left the federation.
     pub(super) fn is_abandoned_by_home_node(&self, record: &AgentRecord) -> bool {
         let Some(home) = &record.home else { return false };
         let kills = self.kills.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,7 +146,8 @@ impl AgentRuntime {
             .map_err(unavailable_error)
     }
 
-    /// Asks every member to kill an agent of this node, since it may have migrated again from its first destination.
+    /// Asks every federation member to kill an agent that this node launched, since the agent may have migrated to any
+    /// of them.
     pub(super) async fn broadcast_agent_kill_request(&self, id: &str) {
         let Ok(own) = self.network().map(|it| it.peer_id()) else { return };
         let roster =
@@ -281,7 +283,7 @@ impl AgentRuntime {
         let MigrationResponse::Decided(receipt) = response else {
             return Err(protocol_violation_error());
         };
-        let statement = record.agent.permit.migration_receipt_bytes(record.agent.hop);
+        let statement = record.agent.permit.migration_ack_signing_bytes(record.agent.hop);
         match &receipt {
             Some(signature)
                 if is_valid_signature(&peer_record.public_key, &statement, signature) => {}
@@ -362,7 +364,7 @@ impl AgentRuntime {
                     {
                         place.kill(&id, now_ms())
                     }
-                    _ => Ok(AgentWritesAndReplies::default()),
+                    _ => Ok(AgentRegistryChanges::default()),
                 };
                 self.journal.apply_and_persist(None, kill).await?;
                 MigrationResponse::Gone
@@ -473,7 +475,7 @@ impl AgentRuntime {
         };
         self.journal.apply_and_persist(code, decide).await?;
         let receipt = if is_taken {
-            Some(self.sign_with_node_key(permit.migration_receipt_bytes(hop)).await?)
+            Some(self.sign_with_node_key(permit.migration_ack_signing_bytes(hop)).await?)
         } else {
             None
         };

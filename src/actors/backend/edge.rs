@@ -56,7 +56,7 @@ pub struct EdgeBackend {
     events: Option<EventBus>,
 }
 
-/// Per-incarnation state of the edge backend. Dropping it kills the engines.
+/// State of the backend that runs this node's own models, rebuilt on restart. Dropping it kills the engine processes.
 #[derive(Debug)]
 pub struct EdgeBackendActorState(Arc<ModelCache>);
 
@@ -185,19 +185,19 @@ impl ModelCache {
             let can_prefill = |request: &InferenceRequest, prefix: &AnswerPrefix| {
                 engine.can_prefill(request, prefix)
             };
-            let received = match partial.begin_attempt_for_remainder(producer.clone(), can_prefill)
-            {
-                Ok(next) => {
-                    partial
-                        .receive_and_forward_chunks(
-                            engine.start_generation(&next, arrival),
-                            &seen.name,
-                            deadline,
-                        )
-                        .await
-                }
-                Err(broken) => Err(broken),
-            };
+            let received =
+                match partial.build_request_for_rest_of_answer(producer.clone(), can_prefill) {
+                    Ok(next) => {
+                        partial
+                            .receive_and_forward_chunks(
+                                engine.start_generation(&next, arrival),
+                                &seen.name,
+                                deadline,
+                            )
+                            .await
+                    }
+                    Err(broken) => Err(broken),
+                };
             let error = match received {
                 Ok(received) => {
                     lease.record_answer_duration(received.duration);
@@ -390,8 +390,8 @@ fn supports_tools(scanned_model: &ScannedModel) -> bool {
     scanned_model.header.as_ref().is_ok_and(|peek| peek.knows_tools)
 }
 
-/// Crash score at which a request that has streamed nothing is no longer retried. An engine crash adds 2 to the score if it
-/// occurs before the request's first token, and 1 otherwise.
+/// Limit on retrying a request after engine crashes, in points. A crash before the request's first token counts 2,
+/// since the request probably caused it; a later crash counts 1.
 const CRASH_SCORE_MAX: u32 = 4;
 
 /// Timeout for an engine to exit after it was killed or cut off its answer. It has to free gigabytes of memory,

@@ -26,8 +26,8 @@ const PREEMPTIONS_MAX: u32 = 64;
 /// Number of consecutive identical tokens after which Ollama ends a stream without a final frame.
 const OLLAMA_REPEATS_MAX: usize = 30;
 
-/// Maximum number of consecutive tokens ending in whitespace that are buffered, rather than streamed at once, when one
-/// of the node's own engines generates them.
+/// Maximum number of tokens ending in whitespace that are buffered before streaming. They are held back because an
+/// interrupted answer resumes badly from trailing whitespace.
 pub(super) const HELD_TOKENS_MAX: usize = 8;
 
 /// Answer in progress, with the state needed to resume it after an interruption.
@@ -38,8 +38,8 @@ pub(super) struct PartialAnswer<'r> {
     began: Instant,
     /// Answer text so far: the prefix that the request asked to continue, plus all chunks forwarded since.
     sent: AnswerPrefix,
-    /// Chunks held back until one arrives that does not end in whitespace. The tokenizer merges trailing whitespace
-    /// differently than the model generated it, so a prefill that ends in whitespace derails the text.
+    /// Buffered chunks that end in whitespace, released by the next chunk that does not. The streamed text must not end
+    /// in whitespace, because a model that resumes from it would tokenize it differently and continue badly.
     held: Vec<AnswerChunk>,
     held_max: usize,
     reasoning_blocks: Vec<serde_json::Value>,
@@ -113,7 +113,7 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Starts an attempt on the model and engine `producer`, and returns the request for the rest of the answer.
-    pub(super) fn begin_attempt_for_remainder(
+    pub(super) fn build_request_for_rest_of_answer(
         &mut self,
         producer: ModelAndEngineId,
         can_prefill: impl Fn(&InferenceRequest, &AnswerPrefix) -> bool,
@@ -239,8 +239,8 @@ impl<'r> PartialAnswer<'r> {
         }
     }
 
-    /// Sends the chunk that identifies the model and engine. Called only once the server has accepted the request;
-    /// otherwise a server that is still down would count as another interruption.
+    /// Tells the caller which model and engine are answering. Call only after the server has accepted the request, so
+    /// that a failed connection attempt is not counted as an interrupted answer.
     async fn send_model_info_chunk(&mut self) -> Result<(), AnswerInterruption> {
         let Some(producer) = self.producer.take() else { return Ok(()) };
         self.send_chunk_to_caller(AnswerChunk::Producer(producer)).await

@@ -56,7 +56,7 @@ pub struct RemoteBackendSettings {
     pub is_shared: bool,
 }
 
-/// Backend actor for one model server. Each incarnation works on a copy with fresh probe state.
+/// Backend actor that sends requests to one model server, such as Ollama or vLLM, and probes its health.
 #[derive(Clone, Debug)]
 pub struct RemoteBackend {
     server: Arc<ModelServer>,
@@ -458,7 +458,8 @@ impl RemoteBackend {
             self.server.can_prefill(request, prefix)
         };
         let received = loop {
-            let next = match partial.begin_attempt_for_remainder(producer.clone(), can_prefill) {
+            let next = match partial.build_request_for_rest_of_answer(producer.clone(), can_prefill)
+            {
                 Ok(next) => next,
                 Err(broken) => break Err(broken),
             };

@@ -237,7 +237,7 @@ impl ConsensusDriver {
             }
             ConsensusDriverCommand::Submit(operation, reply) => self.submit(*operation, reply),
             ConsensusDriverCommand::Sign(signed, reply)
-                if self.persisted.state.is_some() && !self.is_own_genesis(&signed) =>
+                if self.persisted.state.is_some() && !self.matches_adopted_genesis(&signed) =>
             {
                 let reason =
                     "this federation is already founded, and its genesis document cannot change";
@@ -259,7 +259,7 @@ impl ConsensusDriver {
         });
     }
 
-    fn is_own_genesis(&self, signed: &SignedGenesis) -> bool {
+    fn matches_adopted_genesis(&self, signed: &SignedGenesis) -> bool {
         self.persisted.genesis.as_ref().is_some_and(|own| own.genesis == signed.genesis)
     }
 
@@ -271,7 +271,7 @@ impl ConsensusDriver {
             .persisted
             .genesis
             .clone()
-            .filter(|_| self.is_own_genesis(signed))
+            .filter(|_| self.matches_adopted_genesis(signed))
             .unwrap_or_else(blank);
         merged.merge(signed);
         if self.persisted.genesis.as_ref() == Some(&merged) {
@@ -288,8 +288,8 @@ impl ConsensusDriver {
         self.start_replica().await
     }
 
-    /// Whether this node's invitation named the genesis document. A count of signatures would not be enough, because
-    /// one member can invite any number of others (a Sybil attack).
+    /// Whether `signed` is the genesis document (initial validator set) whose id was in this node's invitation.
+    /// Counting its signatures instead would allow a Sybil attack, since one member can invite any number of others.
     fn is_genesis_named_in_invitation(&self, signed: &SignedGenesis) -> bool {
         self.view
             .as_ref()
@@ -313,7 +313,7 @@ impl ConsensusDriver {
         }
         match message {
             ChainMessage::Genesis(signed) => {
-                if self.is_own_genesis(&signed)
+                if self.matches_adopted_genesis(&signed)
                     || ours.is_none() && self.is_genesis_named_in_invitation(&signed)
                 {
                     self.adopt_genesis(&signed).await?;
@@ -363,8 +363,9 @@ impl ConsensusDriver {
         }
     }
 
-    /// Executes the replica's effects and proposes the next operation. Returns whether the proposed operation changed,
-    /// in which case another step is needed.
+    /// Advances the consensus state machine, performs the sends and writes that it requests, and proposes the first
+    /// queued transaction. Returns `true` if the proposed transaction changed, in which case the caller must call
+    /// again.
     async fn poll_replica_and_propose(&mut self) -> Result<bool, ActorError> {
         let now = self.now();
         let Some(replica) = &mut self.replica else { return Ok(false) };
@@ -378,7 +379,7 @@ impl ConsensusDriver {
         let Some(replica) = &mut self.replica else { return Ok(false) };
         self.submissions.retain(|it| !it.reply.is_closed());
         match self.submissions.front().map(|first| &first.operation) {
-            wanted if wanted == replica.own_pending_payload() => return Ok(false),
+            wanted if wanted == replica.own_pending_transaction_payload() => return Ok(false),
             None => replica.withdraw_own_transaction(),
             Some(wanted) => {
                 if let Err(error) = replica.submit(wanted.clone())

@@ -14,7 +14,7 @@ use bizra_proof::identity::SignaturePurpose;
 use crate::actors::consensus::driver::ConsensusDriverCommand;
 use crate::actors::consensus::{ConsensusActor, unavailable_error};
 use crate::messages::addr::Deadline;
-use crate::messages::consensus::{ChainStatus, ConsensusError, GovernanceVoteRequest};
+use crate::messages::consensus::{ChainStatus, ConsensusError, GovernanceChange};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -126,7 +126,7 @@ impl ConsensusActor {
 
     pub(super) async fn vote_for_motion(
         &self,
-        request: GovernanceVoteRequest,
+        request: GovernanceChange,
         deadline: Deadline,
     ) -> Result<ChainStatus, ConsensusError> {
         let status = self.status(deadline).await?;
@@ -134,10 +134,10 @@ impl ConsensusActor {
             return Err(conflict_error(status.summary));
         }
         let motion = match request {
-            GovernanceVoteRequest::Constitution => {
+            GovernanceChange::Constitution => {
                 GovernanceMotion::Constitution(self.gates.constitution().digest())
             }
-            GovernanceVoteRequest::Admit(id) => {
+            GovernanceChange::Admit(id) => {
                 // A restored machine appears twice with the same identity; the entry that joined last is the live one.
                 let entries =
                     self.chain.membership.borrow().as_ref().map(|view| view.roster.entries());
@@ -152,7 +152,7 @@ impl ConsensusActor {
                     })?,
                 )
             }
-            GovernanceVoteRequest::Expel(id) => {
+            GovernanceChange::Expel(id) => {
                 let validator = status.validators.iter().find(|it| it.node_id == id.to_hex());
                 GovernanceMotion::Expel(
                     validator

@@ -46,7 +46,8 @@ pub(super) enum ChainMessage {
 /// Message tagged with the id of the sender's federation, if one is founded.
 pub(super) type ChainMessageWithFederationId = (Option<Digest>, ChainMessage);
 
-/// Inbound message with its sender and the local gates' verdict.
+/// Consensus message received from another member, with its sender and the result of this node's content checks (gates)
+/// on it.
 #[derive(Debug)]
 pub(super) struct InboundChainMessage {
     pub(super) from: PublicKey,

@@ -44,7 +44,7 @@ impl GossipService {
         let mut budget = SpotCheckTimeBudget::new(percent);
         while let Some(answer) = answers.recv().await {
             let record = self.peer_spot_check_results(&answer.peer_id).await;
-            if percent == 0 || !record.should_check_next(clock::random_fraction()) {
+            if percent == 0 || !record.should_check_next_answer(clock::random_fraction()) {
                 continue;
             }
             for _ in 0..ATTEMPTS_MAX {

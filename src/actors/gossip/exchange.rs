@@ -44,8 +44,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(15);
 /// both nodes a disk write.
 const RECEIPT_ROUNDS: u64 = 5;
 
-/// Maximum time by which a member list entry's version (a timestamp) may be in the future: a century, to tolerate wrong
-/// clocks. Without a limit, a member could pick the highest possible version and never be removed.
+/// Maximum time by which the timestamp of a member list entry may be in the future: a century, to tolerate wrong
+/// clocks. The newest entry wins, so without a limit a member could make its entry impossible to replace.
 const AHEAD_MS_MAX: u64 = 100 * 365 * 86_400_000;
 
 /// Consecutive failures after which a member's connections are closed, so that the next probe reconnects.
@@ -634,8 +634,9 @@ impl GossipService {
     }
 }
 
-/// Returns the keys under which a member's reputation is stored. Bad answers count against the transport key, which a
-/// member cannot change without a new invitation; envelopes rejected by the gates count against the identity key.
+/// Returns the public keys under which a member's reputation is stored: its libp2p transport key, penalized for invalid
+/// answers, and its signing key, penalized for envelopes that the gates reject. The transport key cannot be changed
+/// without a new invitation.
 pub(super) fn reputation_keys(peer_record: &SignedPeerRecord) -> Vec<SenderKey> {
     let keys = [
         public_key_from_peer_id(&peer_record.peer_id),

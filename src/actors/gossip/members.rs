@@ -65,7 +65,8 @@ pub(super) struct PersistedFederation {
     /// Last listen port, which the other members know.
     #[serde(default)]
     port: Option<BoundAndConfiguredPort>,
-    /// Counter that distinguishes this node's successive federation memberships; see [`MembershipSnapshot`].
+    /// Number that changes with each federation that this node belongs to, so that consensus state left from an earlier
+    /// federation is ignored.
     #[serde(default)]
     term: u64,
     #[serde(default)]
@@ -219,7 +220,7 @@ impl GossipService {
     }
 
     /// Returns the persisted consensus state of the current federation.
-    async fn persisted_chain(&self) -> Result<PersistedChain, FederationError> {
+    async fn load_consensus_state(&self) -> Result<PersistedChain, FederationError> {
         let chain = self
             .actor
             .store
@@ -230,11 +231,11 @@ impl GossipService {
         Ok(if chain.term == term { chain } else { PersistedChain::default() })
     }
 
-    /// Returns a predicate for whether a peer id is a validator. Validators cannot be removed by a member; otherwise
-    /// one Byzantine member could disconnect everyone who would outvote it.
+    /// Returns a function that tells whether a peer id belongs to a consensus validator. Used to keep a single member
+    /// from removing validators, which would let it disconnect everyone who could outvote it.
     pub(super) async fn validator_predicate(&self) -> impl Fn(&str) -> bool + use<> {
         let keys = self
-            .persisted_chain()
+            .load_consensus_state()
             .await
             .map(|chain| chain.state.map(|it| it.validator_keys()).unwrap_or_default());
         move |peer_id| {
@@ -244,8 +245,8 @@ impl GossipService {
         }
     }
 
-    /// Reports to the router the members that may have models but are unreachable, so that it does not fall back to the
-    /// demo model.
+    /// Tells the inference router which federation members may have models but are unreachable, so that it returns an
+    /// error instead of answering with the built-in demo model.
     pub(super) async fn report_unreachable_members(&self) {
         let Some(own) = self.network.borrow().as_ref().map(P2pNetwork::peer_id) else { return };
         let PersistedFederation { roster, blocked, .. } = self.persisted.lock().await.clone();
@@ -449,7 +450,7 @@ impl GossipService {
             addresses: card.addresses.clone(),
             secret: to_hex(&secret),
             expires_ms,
-            genesis: self.persisted_chain().await?.state.map(|chain| chain.federation),
+            genesis: self.load_consensus_state().await?.state.map(|chain| chain.federation),
         };
         let digest = domain_separated_digest(invitation.secret.as_bytes()).to_hex();
         self.update_persisted_state(|kept| {

@@ -27,7 +27,10 @@ impl GossipService {
             (self.transport_key()?, public_key_from_peer_id(&peer_record.peer_id)?);
         let own = *key.public_key();
         let read = move |store: &Store| {
-            Ok((store.usage_exchanged_with(provider)?.1, store.usage_receipt(provider, own)?))
+            Ok((
+                store.usage_provided_and_consumed(provider)?.1,
+                store.usage_receipt(provider, own)?,
+            ))
         };
         let (taken, last) = self.actor.store.run_blocking(read).await.ok()?;
         if last.map(|it| it.usage).unwrap_or_default().is_at_least(&taken) {

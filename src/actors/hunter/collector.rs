@@ -29,8 +29,8 @@ use crate::messages::supervisor::{ActorInfo, ActorState, SupervisorMsg};
 use crate::metrics::Metrics;
 
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum divisor in the ratio of tokens that a member consumed to those it contributed, so that small totals raise no
-/// alert.
+/// Minimum number of tokens that a member is assumed to have served, when checking whether it uses far more inference
+/// than it provides. Avoids alerts on small totals.
 const CONTRIBUTED_TOKENS_MIN: u64 = 100_000;
 /// Outcome labels of backend attempts that count as failures.
 const FAILURES: [&str; 4] = ["unavailable", "timeout", "failed", "open"];

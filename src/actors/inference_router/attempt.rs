@@ -23,7 +23,7 @@ use tracing::{Instrument, Span, debug, info};
 
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::pool::{
-    AdmissionRejection, BackendCallPermit, BackendPool, BreakerSelector,
+    AdmissionRejection, BackendCallPermit, BackendPool, CircuitBreakerToCheck,
 };
 use crate::actors::inference_router::{BackendAddr, NAME, RouterService};
 use crate::messages::accounts::TokenBudgetHold;
@@ -38,11 +38,12 @@ pub(super) const BUSY_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum chunks buffered for a slow caller before the backend is backpressured.
 const CHUNKS_MAX: usize = 32;
 
-/// Maximum number of requests to external backends that one answer's envelope lists. The last entry is always the most
-/// recent.
+/// Maximum number of requests to external backends (such as cloud providers) that are recorded in one answer's
+/// envelope. The most recent request is always included.
 const EGRESS_MAX: usize = 32;
 
-/// Timeout for the canary request that decides whether a circuit breaker opens.
+/// Timeout for the test (canary) request that checks whether a failing backend is really broken before its circuit
+/// breaker opens.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Initial backoff between searches for a backend that can continue an interrupted answer.
@@ -52,7 +53,7 @@ const CONTINUE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Record of the backend attempts for one inference request. It survives a restart of the router.
 #[derive(Debug, Default)]
-pub(super) struct AttemptLog {
+pub(super) struct BackendAttemptHistory {
     pub(super) done: Vec<BackendAttempt>,
     /// Time spent in queues.
     pub(super) queued: Duration,
@@ -75,7 +76,7 @@ pub(super) struct AttemptLog {
     output_tokens: usize,
 }
 
-impl AttemptLog {
+impl BackendAttemptHistory {
     /// Whether text has been streamed to the caller, in which case no backend may start over.
     pub(super) fn has_streamed(&self) -> bool {
         !self.transcript.sent_prefix().is_empty()
@@ -90,7 +91,7 @@ pub(super) struct FailoverRunner<'r> {
     request: &'r InferenceRequest,
     hold: &'r Arc<TokenBudgetHold>,
     meter: &'r InferenceMeter,
-    log: &'r mut AttemptLog,
+    log: &'r mut BackendAttemptHistory,
     progress: Option<mpsc::Sender<GenerationProgress>>,
     /// Deadline for generation.
     until: Deadline,
@@ -126,7 +127,7 @@ impl<'r> FailoverRunner<'r> {
         router: &'r RouterService,
         request: &'r InferenceRequest,
         hold: &'r Arc<TokenBudgetHold>,
-        log: &'r mut AttemptLog,
+        log: &'r mut BackendAttemptHistory,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         generation_deadline: Deadline,
         deadline: Deadline,
@@ -184,8 +185,7 @@ impl<'r> FailoverRunner<'r> {
     }
 
     fn can_resume_stream(&self) -> bool {
-        !self.pool.rules().continue_timeout.is_zero()
-            && self.log.transcript.is_within_failover_limit()
+        !self.pool.rules().continue_timeout.is_zero() && self.log.transcript.can_resume_again()
     }
 
     /// Finds a backend to continue the interrupted stream.
@@ -206,7 +206,7 @@ impl<'r> FailoverRunner<'r> {
                 && self.can_resume_stream()
                 && !give_up.is_expired()
             {
-                let mut candidates = self.continuation_candidates(steps, give_up).await;
+                let mut candidates = self.backends_for_resuming_stream(steps, give_up).await;
                 candidates.retain(|index| !refused.contains(index));
                 if candidates.is_empty() {
                     break;
@@ -240,10 +240,14 @@ impl<'r> FailoverRunner<'r> {
         }
     }
 
-    /// Returns the backends that may continue an interrupted stream: those in its route plan, plus members that have joined
-    /// or rejoined since. Members are added only if the plan already included a member, so that an interruption never sends
-    /// a prompt meant for this node to another node.
-    async fn continuation_candidates(&self, steps: &[RouteStep], deadline: Deadline) -> Vec<usize> {
+    /// Returns the indices of the backends that may continue an interrupted stream: those in `steps`, plus federation
+    /// members that have joined since. The latter are added only if `steps` already has a member, so that a local-only
+    /// prompt never leaves this node.
+    async fn backends_for_resuming_stream(
+        &self,
+        steps: &[RouteStep],
+        deadline: Deadline,
+    ) -> Vec<usize> {
         let is_member = |index: &usize| self.pool.backends()[*index].tier == Tier::Pool;
         let mut candidates: Vec<usize> = backend_indices(steps).collect();
         if candidates.iter().any(is_member) {
@@ -255,7 +259,8 @@ impl<'r> FailoverRunner<'r> {
             let new: Vec<_> = now.filter(|it| is_member(it) && !candidates.contains(it)).collect();
             candidates.extend(new);
         }
-        candidates.retain(|index| self.log.transcript.can_continue_on(self.pool.name(*index)));
+        candidates
+            .retain(|index| self.log.transcript.can_resume_on_backend(self.pool.name(*index)));
         candidates
     }
 
@@ -385,7 +390,11 @@ impl<'r> FailoverRunner<'r> {
         }
         let (began, was_shown) = (Instant::now(), self.log.has_streamed());
         let model = self.request.model.as_deref();
-        let breaker = if was_shown { BreakerSelector::Bypass } else { BreakerSelector::Of(model) };
+        let breaker = if was_shown {
+            CircuitBreakerToCheck::Bypass
+        } else {
+            CircuitBreakerToCheck::Of(model)
+        };
         let (pool, progress) = (self.pool, self.progress.clone());
         let on_wait = |ahead| {
             if let Some(progress) = &progress {
@@ -543,7 +552,7 @@ impl<'r> FailoverRunner<'r> {
                 None => generate(sender).await,
             }
         };
-        let machine = backend.addr.ledger_machine_name();
+        let machine = backend.addr.machine_name_for_usage_records();
         if !is_continued {
             // Drop the empty part left by a backend that failed before its first token.
             log.transcript = StreamTranscript::default();
@@ -559,7 +568,7 @@ impl<'r> FailoverRunner<'r> {
             None => estimate::estimate_prompt_tokens(request),
         };
         // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
-        let owe = |log: &AttemptLog, model: &str, input: usize| {
+        let owe = |log: &BackendAttemptHistory, model: &str, input: usize| {
             let usage = UsageCounters::for_request(
                 input + prefix_tokens,
                 0,
@@ -653,8 +662,8 @@ impl<'r> FailoverRunner<'r> {
         Ok(answer)
     }
 
-    /// Checks a backend's health with a canary request. No status code distinguishes a broken server from a prompt that
-    /// breaks it, and one user's prompts must not open the circuit breaker for everyone.
+    /// Sends a test (canary) request to tell a broken backend from one that failed only on a particular prompt. This
+    /// keeps one user's prompts from opening the circuit breaker for everyone.
     async fn probe_with_canary(&self, index: usize) -> BackendHealthSignal {
         let Ok(request) =
             InferenceRequest::health_check_request(self.request.model.clone(), self.request.form)

@@ -44,7 +44,7 @@ impl RouterService {
             return backend
                 .addr
                 .is_local_or_allowed_peer(&rules.external_members)
-                .then(|| backend.addr.ledger_machine_name());
+                .then(|| backend.addr.machine_name_for_usage_records());
         }
         let is_cloud = request.model.as_deref().is_some_and(is_cloud_model);
         let cloud = (backend.kind == "ollama" && is_cloud).then(|| "ollama.com".to_owned());

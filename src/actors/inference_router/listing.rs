@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use crate::actors::inference_router::{Backend, BackendAddr, peer};
 use crate::messages::addr::{CallError, Deadline};
 
-/// Timeout for a backend to list its models. Probing a model server takes up to two seconds, and a listing is not worth
-/// much more.
+/// Timeout for a backend to list its models: slightly more than the two seconds that a health probe of a model server
+/// may take.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum age of a backend's cached model list, so that a busy node does not query every backend for every request. A
 /// model removed in the meantime is detected when it is used.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum age of a backend's cached model list, for requests that name no model. The demo model may still answer for this
-/// long after a model server has started.
+/// Maximum age of a backend's cached model list, for requests that name no model. A model server that has just started
+/// may go unnoticed for this long.
 const DEFAULT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Cached model lists of all backends. Cheap to clone.

@@ -16,7 +16,7 @@ use bizra_gates::gate::meaning::{
 };
 use bizra_proof::digest::{Digest, domain_separated_digest};
 
-use crate::actors::inference_router::attempt::{AttemptLog, FailoverRunner};
+use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
 use crate::actors::inference_router::events::error_label;
 use crate::actors::inference_router::{RouterService, STEP_TIMEOUT};
 use crate::gate_runner::record_last_verdict_metric;
@@ -29,8 +29,8 @@ const WINDOW_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of cached moderation scores, one per text window. The cache is cleared when it is full.
 const WINDOWS_MAX: usize = 4096;
 
-/// Moderation scores of recent text windows, by digest of model and request. Each turn of a conversation resends all
-/// earlier ones.
+/// Cache of moderation scores, keyed by a digest of the moderation model's name and its prompt. Avoids classifying
+/// earlier messages again, which every chat request resends.
 pub(super) type ModerationScoreCache = Mutex<HashMap<Digest, ModerationScore>>;
 
 impl RouterService {
@@ -165,7 +165,7 @@ impl RouterService {
                 deadline,
             )
             .await?;
-        let mut log = AttemptLog::default();
+        let mut log = BackendAttemptHistory::default();
         let (_, answer) =
             FailoverRunner::new(self, &request, &hold, &mut log, None, deadline, deadline)
                 .run(&plan.steps)

@@ -32,8 +32,11 @@ impl AnswerForOutputGates<'_> {
     pub(super) fn gate_inputs(&self) -> Vec<(&'static str, GateInput)> {
         let GenerationResult { calls, reasoning: thoughts, .. } = self.generated;
         let calls = (!calls.is_empty()).then(|| {
-            let decoded =
-                calls.iter().map(ToolCall::gate_input_text).collect::<Vec<_>>().join("\n\n");
+            let decoded = calls
+                .iter()
+                .map(ToolCall::to_text_for_content_scan)
+                .collect::<Vec<_>>()
+                .join("\n\n");
             let secrets_already_in_conversation = self.secrets_already_in_conversation(&decoded);
             let facts = (!secrets_already_in_conversation.is_empty()).then(|| {
                 Box::new(ContentMetadata {

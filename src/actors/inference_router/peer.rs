@@ -59,7 +59,7 @@ const NEW_KEY_TIMEOUT: Duration = Duration::from_secs(8);
 const NEW_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Request types that may be sent to members.
-const SHARED_FORMS: [InferenceRequestKind; 5] = [
+const PEER_REQUEST_KINDS: [InferenceRequestKind; 5] = [
     InferenceRequestKind::Chat,
     InferenceRequestKind::Completion,
     InferenceRequestKind::Infill,
@@ -82,7 +82,7 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
         is_loaded: model.is_loaded,
         calls_tools: model.calls_tools,
         reads_images: false,
-        forms: SHARED_FORMS
+        forms: PEER_REQUEST_KINDS
             .into_iter()
             .filter(|form| model.forms.iter().any(|name| name == form.as_str()))
             .collect(),
@@ -94,8 +94,8 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
     link.models.iter().map(model).collect()
 }
 
-/// Runs a request on the member in the peer slot, subject to the timeouts in `timeouts`. Dropping the future cancels the
-/// remote work.
+/// Sends an inference request to the federation member assigned to `slot`, and returns its answer. Dropping the future
+/// cancels the remote work.
 pub(super) async fn generate(
     slot: &PeerRoutingEntry,
     request: &InferenceRequest,
@@ -164,7 +164,9 @@ pub(super) async fn generate(
     let PeerAnswerAccumulator { text, thoughts, producer, first_token_at: first, vectors } =
         received;
     let submit = |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
-        if let (Some(model_digest), None) = (model_digest, answer.uncheckable_reason(request)) {
+        if let (Some(model_digest), None) =
+            (model_digest, answer.reason_model_check_is_impossible(request))
+        {
             let sampling = SamplingParams {
                 seed: request.sampling.seed.filter(|_| has_seed),
                 ..request.sampling.clone()
@@ -217,7 +219,7 @@ pub(super) async fn generate(
     let duration = began.elapsed();
     let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
     // A member of an earlier version has other random numbers, and must not be signed as having explicit parameters.
-    let has_standard_sampler = is_from_engine && payload.is_salted();
+    let has_standard_sampler = is_from_engine && payload.has_salted_prompt_hash();
     let is_sampled = !request.form.is_encoder_task();
     let mut generated = GenerationResult {
         reasoning: thoughts,
@@ -254,8 +256,8 @@ pub(super) async fn generate(
     Ok(generated)
 }
 
-/// Returns the key that must have signed the answer. A member that just changed its identity signs with the new key
-/// before others learn of it, which takes two gossip rounds, so this waits briefly for the update.
+/// Returns the public key with which to verify a member's answer. If the member has just changed its signing key, waits
+/// briefly for gossip to deliver the new one.
 async fn expected_signer(
     slot: &PeerRoutingEntry,
     peer: &AvailablePeer,
@@ -280,7 +282,8 @@ async fn wait_until_peer_leaves(slot: &PeerRoutingEntry) {
     }
 }
 
-/// Sleeps `count` heartbeat intervals one by one, so that a stall of this node counts as only one.
+/// Sleeps for `count` heartbeat intervals. Uses one sleep per interval, so that a long pause of this process is not
+/// mistaken for many heartbeats missed by the peer.
 async fn sleep_for_heartbeat_intervals(count: u32) {
     for _ in 0..count {
         tokio::time::sleep(WORK_HEARTBEAT).await;
@@ -448,7 +451,7 @@ fn verify_answer(
     let payload =
         verified.payload.take().ok_or("the peer's envelope does not include its payload")?;
     let payload = AnswerPayload::from_value(&payload)?;
-    if payload.r#type != INFERENCE || !request.is_answered_by(&payload) {
+    if payload.r#type != INFERENCE || !request.matches_answer_payload(&payload) {
         return Err(
             "the peer's signed envelope does not match the request that was sent".to_owned()
         );
@@ -460,7 +463,11 @@ fn verify_answer(
         return Err("the peer's envelope differs from the streamed model or reasoning".to_owned());
     }
     let salted = |digest: &String| {
-        if payload.is_salted() { request.salted_digest(digest) } else { digest.clone() }
+        if payload.has_salted_prompt_hash() {
+            request.salted_digest(digest)
+        } else {
+            digest.clone()
+        }
     };
     if payload.vectors_hash != streamed.vectors_hash.as_ref().map(salted) {
         return Err("the embeddings received differ from those signed in the envelope".to_owned());

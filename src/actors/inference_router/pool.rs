@@ -32,8 +32,8 @@ use crate::metrics::{GenerationStats, InferenceMeter, Metrics, RoutingMeter};
 /// Interval at which a queued request is sent its queue position.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Admission and health state of all backends, shared by all requests until the router actor restarts. Cheap to clone.
-/// Uses a lock, since an actor message would cost a task switch.
+/// Request queues, concurrency limits and circuit breakers of all backends, shared by all requests until the router
+/// restarts. Cheap to clone. Guarded by a lock, which is faster than messaging an actor.
 #[derive(Clone, Debug)]
 pub(super) struct BackendPool(Arc<BackendPoolInner>);
 
@@ -83,13 +83,13 @@ enum QueueAdmissionResult {
     Displaced,
 }
 
-/// Selects the circuit breaker that guards a call.
+/// Circuit breaker to check before a backend call: that of a given model, or none.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum BreakerSelector<'m> {
+pub(super) enum CircuitBreakerToCheck<'m> {
     /// Uses the circuit breaker of the named model; `None` selects that of the default model.
     Of(Option<&'m str>),
-    /// Skip the circuit breaker. Used while an interrupted stream is retried for a few seconds, which must neither open
-    /// a breaker nor wait for one.
+    /// Skips the circuit breaker. Used when resuming an interrupted stream, whose rapid retries must neither open a
+    /// breaker nor be blocked by one.
     Bypass,
 }
 
@@ -175,7 +175,7 @@ impl BackendPool {
         self.0.backends[index].addr.name()
     }
 
-    /// Credits the retry budget for one new request, and returns the request's sequence number.
+    /// Counts a new request, which increases the number of retries allowed, and returns the request's sequence number.
     pub(super) fn count_request_for_retry_budget(&self) -> usize {
         let mut known = self.state();
         known.retries.deposit();
@@ -216,7 +216,7 @@ impl BackendPool {
         &self,
         index: usize,
         hold: &TokenBudgetHold,
-        breaker: BreakerSelector<'_>,
+        breaker: CircuitBreakerToCheck<'_>,
         deadline: Deadline,
         on_wait: impl Fn(usize),
     ) -> Result<BackendCallPermit, AdmissionRejection> {
@@ -252,8 +252,8 @@ impl BackendPool {
         self.meter().record_queue_time(self.name(index), waited);
         // The breaker may have opened meanwhile.
         let pass = match breaker {
-            BreakerSelector::Bypass => None,
-            BreakerSelector::Of(model) => {
+            CircuitBreakerToCheck::Bypass => None,
+            CircuitBreakerToCheck::Of(model) => {
                 let (now, breakers) = (self.now(), &mut self.state().breakers);
                 let pass = breakers.try_acquire(index, model, now);
                 Some(pass.ok_or_else(|| {
@@ -275,12 +275,12 @@ impl BackendPool {
         &self,
         index: usize,
         client: ClientIdentity,
-        breaker: BreakerSelector<'_>,
+        breaker: CircuitBreakerToCheck<'_>,
         deadline: Deadline,
-    ) -> Result<BackendPermit, AdmissionRejection> {
+    ) -> Result<BackendSlotOrQueuePosition, AdmissionRejection> {
         let now = self.now();
         let mut known = self.state();
-        if let BreakerSelector::Of(model) = breaker
+        if let CircuitBreakerToCheck::Of(model) = breaker
             && !known.breakers.would_allow(index, model, now)
         {
             return Err(AdmissionRejection::Open(
@@ -307,7 +307,7 @@ impl BackendPool {
                 Some((ticket, called))
             }
         };
-        Ok(BackendPermit {
+        Ok(BackendSlotOrQueuePosition {
             pool: self.clone(),
             index,
             queued: waits,
@@ -424,7 +424,7 @@ impl BackendPool {
 
 /// A request's concurrency slot or queue position on a backend. Dropping it passes the slot to the next waiter.
 #[derive(Debug)]
-struct BackendPermit {
+struct BackendSlotOrQueuePosition {
     pool: BackendPool,
     index: usize,
     /// Queue ticket and wakeup channel, while the request is queued.
@@ -437,7 +437,7 @@ struct BackendPermit {
     holder: Option<(ClientIdentity, u8, Instant)>,
 }
 
-impl Drop for BackendPermit {
+impl Drop for BackendSlotOrQueuePosition {
     fn drop(&mut self) {
         let mut known = self.pool.state();
         let BackendPoolMutableState { backends, shares, .. } = &mut *known;
@@ -474,7 +474,7 @@ impl Drop for BackendPermit {
 /// Permit for one backend call. Dropping it without calling `finish_call` records the call as cancelled.
 #[derive(Debug)]
 pub(super) struct BackendCallPermit {
-    slot: BackendPermit,
+    slot: BackendSlotOrQueuePosition,
     pass: Option<breaker::KeyedBreakerPermit>,
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,

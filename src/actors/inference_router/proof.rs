@@ -6,7 +6,7 @@ use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
 use bizra_domain::inference::{
     BackendAttempt, GenerationResult, InferenceError, InferenceRequest, Tier,
-    is_first_attempt_edge_answer,
+    is_served_by_own_engine_on_first_try,
 };
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_os::clock;
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 /// Time to live of an answer's envelope, in seconds: one hour, the maximum that the format allows.
 const TTL_S: u32 = 3600;
 
-/// Maximum number of generated tokens whose texts an envelope lists one by one. Keeps the envelope within its size limit.
+/// Maximum number of per-token strings recorded in an answer's signed envelope, to keep it within its size limit.
 const TOKEN_TEXTS_MAX: usize = 32_768;
 
 /// Inputs for building the envelope of an answer or a refusal.
@@ -45,8 +45,8 @@ pub(super) struct AnswerRoute<'a> {
 }
 
 impl AnswerEnvelopeInputs<'_> {
-    /// Builds the unsigned envelope of an answer. Its id and timestamp are fixed here, so that sealing can be retried
-    /// idempotently. `receipts` pairs the name of each checked part (such as `output`) with its gate receipt.
+    /// Builds the unsigned envelope of an answer. The id and timestamp are fixed here, so that signing and storing it
+    /// can be retried. `receipts` holds the gates' verdicts on each checked text, labeled with a name such as `output`.
     pub(super) fn answer_envelope_draft<'r>(
         &self,
         route: &AnswerRoute<'_>,
@@ -62,7 +62,7 @@ impl AnswerEnvelopeInputs<'_> {
             (!generated.logprobs.is_empty()).then(|| logprobs_digest(&generated.logprobs));
         let logprobs =
             logprobs.transpose().map_err(|error| InferenceError::Failed(error.to_string()))?;
-        let is_direct = is_first_attempt_edge_answer(route.tier, route.attempts);
+        let is_direct = is_served_by_own_engine_on_first_try(route.tier, route.attempts);
         // The gates read the text and the calls, so tokens that spell anything else are left out.
         let has_tokens = generated.token_texts.len() <= TOKEN_TEXTS_MAX
             && token_texts_match(&generated.token_texts, &generated.text, &generated.calls);
@@ -91,17 +91,17 @@ impl AnswerEnvelopeInputs<'_> {
                 .parts
                 .iter()
                 .filter(|_| route.parts.len() > 1)
-                .map(segment_to_answer_part)
+                .map(segment_to_envelope_record)
                 .collect(),
-            ..self.common_payload()
+            ..self.base_answer_payload()
         };
         let gates = receipts.map(|(name, receipt)| (*name, json!(receipt.summary()))).collect();
         let draft = self.new_envelope_draft(output.constitution_digest(), gates, &payload)?;
         Ok(EnvelopeDraft { provenance: generated.parent.iter().cloned().collect(), ..draft })
     }
 
-    /// Builds the unsigned envelope of an answer that the gates refused. `receipt` has the hash of the refused text, but
-    /// not the text.
+    /// Builds the unsigned envelope that records that the gates (guardrail checks) refused an answer. `receipt` is the
+    /// JSON record of their verdicts, which has the hash of the refused text but not the text.
     pub(super) fn refusal_envelope_draft(
         &self,
         receipt: &Value,
@@ -109,11 +109,11 @@ impl AnswerEnvelopeInputs<'_> {
         let constitution = serde_json::from_value(receipt["constitution"].clone());
         let constitution =
             constitution.map_err(|error| InferenceError::Failed(error.to_string()))?;
-        let payload = AnswerPayload { r#type: REFUSAL.to_owned(), ..self.common_payload() };
+        let payload = AnswerPayload { r#type: REFUSAL.to_owned(), ..self.base_answer_payload() };
         self.new_envelope_draft(constitution, json!({ "refused": receipt }), &payload)
     }
 
-    fn common_payload(&self) -> AnswerPayload {
+    fn base_answer_payload(&self) -> AnswerPayload {
         let Self { request, generated, .. } = self;
         let salted = |record: &EgressRecord| EgressRecord {
             sha256: record.sha256.as_deref().map(|it| request.salted_digest(it)),
@@ -156,7 +156,7 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], InferenceError> 
     Ok(bytes)
 }
 
-fn segment_to_answer_part(segment: &AnswerSegment) -> AnswerPart {
+fn segment_to_envelope_record(segment: &AnswerSegment) -> AnswerPart {
     let AnswerSegment { tier, backend, node_id, producer, text_bytes, reasoning_bytes } =
         segment.clone();
     AnswerPart {

@@ -52,7 +52,7 @@ pub(super) enum PatternJobOutcome {
 
 impl PatternWriteJob {
     /// Returns the number of texts that this write job is to store as patterns.
-    pub(super) fn texts_to_learn_count(&self) -> usize {
+    pub(super) fn insert_text_count(&self) -> usize {
         match self {
             Self::Learn { lessons, .. } => lessons.len(),
             Self::Change { .. } | Self::RecordUses(_) => 0,
@@ -98,7 +98,7 @@ impl PatternWriteJob {
         }
     }
 
-    /// Publishes events and sends the reply, once the job is durable.
+    /// Publishes the outcome as events and replies to the job's sender. Called after the write has been saved to disk.
     pub(super) fn publish_and_reply(
         self,
         outcome: PatternJobOutcome,
@@ -107,7 +107,9 @@ impl PatternWriteJob {
     ) {
         match (self, outcome) {
             (Self::Learn { reply, .. }, PatternJobOutcome::Learned(lessons)) => {
-                lessons.iter().for_each(|learned| publish_learn_outcome(learned, meter, events));
+                lessons
+                    .iter()
+                    .for_each(|learned| publish_pattern_insert_outcome(learned, meter, events));
                 reply.send(Ok(lessons));
             }
             (Self::Change { change, reply, .. }, PatternJobOutcome::Changed(changed)) => {
@@ -122,7 +124,7 @@ impl PatternWriteJob {
     pub(super) fn reply_with_error(self, error: PatternMemoryError, meter: &PatternMeter) {
         match self {
             Self::Learn { lessons, reply } => {
-                lessons.iter().for_each(|_| meter.record_learn_outcome("failed"));
+                lessons.iter().for_each(|_| meter.record_insert_outcome("failed"));
                 reply.send(Err(error));
             }
             Self::Change { change, reply, .. } => {
@@ -137,13 +139,13 @@ impl PatternWriteJob {
     }
 }
 
-fn publish_learn_outcome(
+fn publish_pattern_insert_outcome(
     learned: &Result<PatternInsertReport, PatternError>,
     meter: &PatternMeter,
     events: &EventBus,
 ) {
     let Ok(PatternInsertReport { pattern, learning, evicted, .. }) = learned else {
-        return meter.record_learn_outcome("refused");
+        return meter.record_insert_outcome("refused");
     };
     let publish = |event| events.publish(Event::Pattern(event));
     for id in evicted {
@@ -151,7 +153,7 @@ fn publish_learn_outcome(
         publish(PatternEvent::Evicted { id: id.to_string() });
     }
     let id = pattern.id.to_string();
-    meter.record_learn_outcome(learning.as_str());
+    meter.record_insert_outcome(learning.as_str());
     match learning {
         PatternSubmitOutcome::New => {
             publish(PatternEvent::Learned { id, source: pattern.source.as_str().to_owned() });
@@ -189,7 +191,7 @@ fn publish_change_outcome(
             PatternChange::Decided { elevation: Some(elevation), .. },
             Ok(PatternChangeResult { pattern, is_counted: true }),
         ) => {
-            meter.record_elevation();
+            meter.record_pattern_endorsed();
             publish(PatternEvent::Elevated {
                 id: pattern.id.to_string(),
                 proposal_id: elevation.proposal.to_string(),

@@ -58,8 +58,8 @@ pub struct PatternServiceDeps {
     pub meter: PatternMeter,
 }
 
-/// In-memory pattern index that is kept consistent with the store. It is shared across actor restarts, because two
-/// instances would reject each other's writes; [`PatternService::reload_from_store`] reloads its content.
+/// Searchable in-memory copy of the patterns (short texts with embeddings) in the database. One instance is kept across
+/// actor restarts, because two would conflict when writing; [`PatternService::reload_from_store`] refreshes it.
 #[derive(Debug)]
 pub struct PatternService {
     parts: PatternServiceDeps,
@@ -75,7 +75,7 @@ pub struct PatternService {
 /// In-memory pattern table and write queue position, which only one writer may access at a time.
 #[derive(Debug, Default)]
 struct PatternWriterState {
-    /// The pattern table; `None` before it is loaded, and while the on-disk state is unknown.
+    /// In-memory copy of the stored patterns; `None` until loaded, and whenever it may differ from the database.
     ledger: Option<PatternTable>,
     /// Sequence number of the last job taken from the queue.
     taken: u64,
@@ -129,7 +129,7 @@ impl PatternService {
     }
 
     /// Persists how often each pattern was returned by searches since the last flush.
-    pub(super) async fn flush_use_counts(self: &Arc<Self>) {
+    pub(super) async fn flush_search_hit_counts(self: &Arc<Self>) {
         let uses = std::mem::take(&mut *lock_ignoring_poison(&self.uses));
         if uses.is_empty() {
             return;
@@ -139,7 +139,7 @@ impl PatternService {
     }
 
     /// Computes the missing embeddings of texts that are to be stored as patterns. Fails if any of them cannot be embedded.
-    pub(super) async fn embed_drafts(
+    pub(super) async fn compute_missing_embeddings(
         self: &Arc<Self>,
         drafts: Vec<PatternDraft>,
     ) -> Result<Vec<PatternDraft>, PatternMemoryError> {
@@ -334,7 +334,7 @@ impl PatternService {
         let mut waiting = lock_ignoring_poison(&self.waiting);
         let (mut jobs, mut lessons) = (Vec::new(), 0);
         while let Some((_, job)) = waiting.front() {
-            lessons += job.texts_to_learn_count();
+            lessons += job.insert_text_count();
             if jobs.len() >= JOBS_MAX || (lessons > BATCH_MAX && !jobs.is_empty()) {
                 break;
             }

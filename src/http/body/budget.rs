@@ -21,7 +21,7 @@ impl BodyMemoryLimiter {
 
     /// Creates a reservation of zero bytes in the shared memory budget for a request body from `client`. It grows as
     /// the body is read.
-    pub(in crate::http) fn new_empty_permit(
+    pub(in crate::http) fn new_zero_byte_permit(
         self: &Arc<Self>,
         client: ClientIdentity,
     ) -> BodyMemoryPermit {

@@ -221,7 +221,7 @@ impl OpenAiMessage {
             return Ok(());
         }
         if role != Role::Assistant {
-            history.push(content.into_chat_turn(role));
+            history.push(content.into_chat_message(role));
             return Ok(());
         }
         let calls = self.tool_calls.into_iter().flatten().map(|mut call| {
@@ -243,7 +243,7 @@ impl OpenAiMessage {
         let reasoning = self.reasoning_content.or(self.reasoning.as_str().map(str::to_owned));
         history.push(
             content
-                .into_chat_turn(role)
+                .into_chat_message(role)
                 .with_tool_calls(read)
                 .with_reasoning(reasoning.unwrap_or_default()),
         );

@@ -222,7 +222,7 @@ impl ResponsesRequest {
         substitutions.omit_server_tools(&server_tools, !offered.is_empty())?;
         let raw = parameters.apply_to(raw)?;
         let format = match self.text {
-            Some(text) => parse_answer_format(text.format)?,
+            Some(text) => parse_structured_output_format(text.format)?,
             None => None,
         };
         let is_included = self.include.iter().flatten().any(|what| what.ends_with(".logprobs"));
@@ -278,7 +278,7 @@ fn append_input_item_to_history(
             };
             let turn = history
                 .parse_content(item["content"].take(), &format!("{json_path}.content"), source)?
-                .into_chat_turn(role);
+                .into_chat_message(role);
             if role == Role::Assistant {
                 history.append_to_assistant_turn(turn)
             } else {
@@ -338,7 +338,8 @@ fn append_input_item_to_history(
     Ok(())
 }
 
-/// A tool definition as shown to the model, with the client's name and namespace for it.
+/// A tool of a Responses API request: the definition that the model sees, and the original name and namespace under
+/// which its calls are returned to the client.
 #[derive(Clone, Debug)]
 struct NamespacedToolDefinition {
     tool: Tool,
@@ -354,7 +355,8 @@ fn namespaced_tool_name(namespace: Option<&str>, name: &str) -> String {
     namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}__{name}"))
 }
 
-/// Client-side tools, and the path and type of each OpenAI-hosted tool.
+/// A request's tools in two lists: those that the client executes, and the (JSON path, type) of those that only
+/// OpenAI's servers can execute, such as web search.
 type ClientAndHostedTools = (Vec<NamespacedToolDefinition>, Vec<(String, String)>);
 
 fn parse_tool_definitions(tools: &[Value]) -> Result<ClientAndHostedTools, ApiError> {
@@ -429,7 +431,9 @@ fn parse_tool_definition(
     Ok(Some(NamespacedToolDefinition { tool: described, namespace, name, is_custom }))
 }
 
-fn parse_answer_format(mut format: Value) -> Result<Option<StructuredOutputFormat>, ApiError> {
+fn parse_structured_output_format(
+    mut format: Value,
+) -> Result<Option<StructuredOutputFormat>, ApiError> {
     match format["type"].as_str() {
         None if format.is_null() => Ok(None),
         Some("text") => Ok(None),

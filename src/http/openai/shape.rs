@@ -2,7 +2,7 @@
 
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
-use bizra_domain::inference::{FinishReason, is_first_attempt_edge_answer};
+use bizra_domain::inference::{FinishReason, is_served_by_own_engine_on_first_try};
 use bizra_os::clock;
 use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
@@ -274,7 +274,7 @@ impl From<AnswerWithRequestChanges> for CompletionResponseFields {
     fn from(mut finished: AnswerWithRequestChanges) -> Self {
         let id = finished.answer.envelope.head.id;
         let is_direct =
-            is_first_attempt_edge_answer(finished.answer.tier, &finished.answer.attempts);
+            is_served_by_own_engine_on_first_try(finished.answer.tier, &finished.answer.attempts);
         let generated = &mut finished.answer.generated;
         let fingerprint = generated.model_digest.clone();
         let (calls, cached_tokens) =

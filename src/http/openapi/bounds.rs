@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 use crate::http::limits::HttpLimits;
 use crate::http::page::PAGE_DEFAULT;
 
-/// Writes the request limits into the schemas of the OpenAPI `document`. Each place is given as a JSON pointer (RFC
-/// 6901); a test fails if one does not resolve.
+/// Adds the node's request limits to the schemas of the OpenAPI `document`, as constraints such as `maxLength`.
 pub(super) fn add_schema_limits(document: &mut Value, limits: &HttpLimits) {
     for (pointer, keyword, value) in schema_constraints(limits) {
         if let Some(Value::Object(field)) = document.pointer_mut(&pointer) {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 pub(super) fn add_preference_constraints(document: &mut Value) {
     let schemas = &mut document["components"]["schemas"];
     schemas["PreferenceObservation"]["oneOf"] =
-        PreferenceKind::ALL.map(preference_observation_schema).into();
+        PreferenceKind::ALL.map(record_preference_request_schema).into();
     let no_key = json!({ "properties": { "key": { "type": "null" } } });
     let kinds = PreferenceKind::ALL.map(|kind| {
         json!({ "required": ["type"], "properties": { "type": string_enum_schema([kind.as_str()]), "key": preference_key_schema(kind) } })
@@ -20,7 +20,7 @@ pub(super) fn add_preference_constraints(document: &mut Value) {
     schemas["PreferenceForgetRequest"]["anyOf"] = forget.into();
 }
 
-fn preference_observation_schema(kind: PreferenceKind) -> Value {
+fn record_preference_request_schema(kind: PreferenceKind) -> Value {
     let value = match kind {
         PreferenceKind::Custom => {
             json!({ "type": "string", "maxLength": NOTE_CHARS_MAX, "pattern": custom_preference_value_regex() })

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::http::error_shape::ErrorFormat;
 use crate::http::router::{AccessClass, Route};
 
-/// Schema for the values of unknown request keys.
+/// OpenAPI `$ref` to the schema that accepts any JSON value, used for unknown keys in requests.
 const ANY: &str = "#/components/schemas/AnyJson";
 
 /// Error response that comes from middleware or extractors rather than a handler.
@@ -127,7 +127,7 @@ pub(super) fn fill_in_openapi_document(
         COMMON_ERRORS
             .iter()
             .filter(move |it| error_format_uses_status(shape, it.status))
-            .map(move |it| middleware_error_component(shape, it))
+            .map(move |it| openapi_response_for_middleware_error(shape, it))
     });
     components["responses"] = shared.collect::<Map<_, _>>().into();
     components["headers"] = json!({
@@ -192,8 +192,8 @@ fn add_one_of_field_constraints(document: &mut Value) {
     schemas["PatternRecallRequest"]["oneOf"] = json!([by_text, by_position]);
 }
 
-/// Pairs of an `x-` extension and the JSON Schema keyword that it is renamed to. Fields declare the extensions, because
-/// utoipa's attributes for the keywords accept only literals.
+/// Placeholder `x-` extensions and the JSON Schema keywords that replace them in the final document. The placeholders
+/// let a field use a constant as its limit, whereas utoipa's own attributes accept only literals.
 const KEYWORDS: [(&str, &str); 5] = [
     ("x-maxLength", "maxLength"),
     ("x-maximum", "maximum"),
@@ -280,7 +280,7 @@ fn error_body_schema(error_format: ErrorFormat) -> Value {
     json!({ "application/json": { "schema": { "$ref": reference } } })
 }
 
-fn middleware_error_component(
+fn openapi_response_for_middleware_error(
     error_format: ErrorFormat,
     common: &MiddlewareErrorResponse,
 ) -> (String, Value) {

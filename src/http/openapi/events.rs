@@ -110,7 +110,7 @@ pub(in crate::http) struct TextChunkChoice {
     finish_reason: Option<&'static str>,
 }
 
-/// Returns the `x-itemSchema` of the native generation stream.
+/// Returns the JSON Schema of one server-sent event (`token`, `done` or `error`) of `/api/v1/inference/generate`.
 pub(in crate::http) fn generation_event_schema() -> Value {
     let events = [("token", "Token"), ("done", "Generated"), ("error", "ApiError")];
     let events = events.map(|(name, schema)| {
@@ -122,7 +122,8 @@ pub(in crate::http) fn generation_event_schema() -> Value {
     json!({ "oneOf": events })
 }
 
-/// Returns the `x-itemSchema` of an OpenAI stream. `chunk` is the name of the chunk schema.
+/// Returns the JSON Schema of one server-sent event of an OpenAI stream: a chunk, an error or `[DONE]`. `chunk` is the
+/// name of the chunk's schema.
 pub(in crate::http) fn openai_chunk_event_schema(chunk: &str) -> Value {
     let end = json!({ "required": ["data"], "properties": { "data": { "const": "[DONE]" } } });
     json!({ "oneOf": [sse_event_schema(chunk), sse_event_schema("OpenAiError"), end] })

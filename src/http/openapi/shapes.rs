@@ -137,7 +137,7 @@ pub(in crate::http) struct EnvelopeSchema {
     /// Validity period, in seconds.
     #[schema(minimum = 1, extensions(("maximum" = json!(TTL_S_MAX))))]
     ttl: u32,
-    /// Id of the only node that may accept the envelope as a one-time message; null for any node.
+    /// Id of the intended recipient node; other nodes refuse to consume the envelope. Null if any node may consume it.
     #[schema(value_type = Option<NodeIdHex>, required)]
     audience: Option<String>,
     /// Digest of the payload's canonical form.
@@ -257,12 +257,12 @@ pub(in crate::http) struct GateVerdictSchema {
     /// Version of the algorithm that computed the gate's score.
     #[schema(required)]
     version: Option<String>,
-    /// Evidence for the verdict; never includes the checked content.
+    /// Details that explain the gate's verdict. They never include the checked content.
     #[schema(value_type = Option<AnyJson>, required)]
     evidence: Option<serde_json::Value>,
 }
 
-/// Newly sealed envelope: its fields at the top level, and a complete copy in `envelope`.
+/// Response with a newly signed envelope, given twice: as top-level fields, and unchanged in `envelope`.
 #[derive(Debug, ToSchema)]
 #[schema(as = Sealed)]
 pub(in crate::http) struct CreatedEnvelopeSchema {

@@ -66,7 +66,7 @@ pub(in crate::http) struct LearnPatternRequest {
 }
 
 impl LearnPatternRequest {
-    pub(super) fn into_draft(self) -> Result<PatternDraft, PatternError> {
+    pub(super) fn into_pattern_draft(self) -> Result<PatternDraft, PatternError> {
         let position = parse_embedding(self.embedding, self.embedder)?;
         let source = PatternSubmitterName::new(self.source.as_deref().unwrap_or(SOURCE_DEFAULT))?;
         PatternDraft::new(&self.content, PatternTags::new(self.tags)?, source, position)
@@ -164,8 +164,8 @@ pub(in crate::http) struct FeedbackSignature {
 pub(in crate::http) struct FeedbackRequest {
     /// Whether the feedback is positive.
     pub(super) positive: bool,
-    /// Optional signature. Unsigned feedback changes the pattern's confidence but does not help it qualify for a
-    /// consensus vote.
+    /// Optional signature of the feedback. All feedback changes the pattern's confidence score, but only signed
+    /// feedback counts toward the minimum needed to propose the pattern for a consensus vote.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) signed: Option<FeedbackSignature>,
 }

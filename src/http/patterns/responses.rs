@@ -50,7 +50,7 @@ pub(in crate::http) struct LearnResponse {
 }
 
 impl LearnResponse {
-    pub(super) fn from_learn_result(learned: &PatternInsertReport, now_ms: i64) -> Self {
+    pub(super) fn from_insert_report(learned: &PatternInsertReport, now_ms: i64) -> Self {
         Self {
             id: Some(learned.pattern.id.to_string()),
             outcome: learned.learning.as_str(),
@@ -115,7 +115,7 @@ pub(in crate::http) struct PatternConsensusDecision {
     /// Consensus height (sequence number) at which the proposal was committed.
     #[schema(minimum = 1)]
     height: u64,
-    /// Decision mode; `solo` if this node was the only validator.
+    /// Consensus mode in which the decision was made; `solo` means that this node decided alone.
     #[schema(value_type = FederationMode)]
     mode: &'static str,
     /// Number of validators at the time of the decision.
@@ -227,7 +227,7 @@ pub(in crate::http) struct PatternSearchHit {
     /// Cosine similarity to the query.
     #[schema(value_type = SimilarityNumber)]
     similarity: f64,
-    /// Patterns similar to this search result, among the other results and the few next-best matches.
+    /// Near-duplicates of this pattern, found among the search's best matches.
     similar: Vec<SimilarPattern>,
     #[serde(flatten)]
     pattern: PatternResponse,

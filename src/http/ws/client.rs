@@ -13,8 +13,8 @@ use crate::http::error_shape::ErrorFormat;
 use crate::http::server::PeerAddr;
 use crate::http::ws::method::InternalHttpRequest;
 
-/// Handshake headers that determine the client's permissions. They are copied into each call, which is authorized
-/// separately.
+/// Authentication-related headers of the WebSocket handshake. They are copied into every API call made over the socket,
+/// so that each call is authorized like an ordinary HTTP request.
 const INHERITED_HEADERS: [HeaderName; 9] = [
     HOST,
     ORIGIN,

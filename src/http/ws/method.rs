@@ -13,7 +13,7 @@ const BASE: &str = "/api/v1/";
 /// Maximum length of a path parameter, in characters. A proposal id has 69.
 const PATH_PARAM_CHARS_MAX: usize = 72;
 
-/// A request to the node's own router.
+/// API call received over a WebSocket, converted to an HTTP request for the node's own router.
 #[derive(Debug, PartialEq)]
 pub(super) struct InternalHttpRequest {
     pub(super) method: Method,
@@ -43,7 +43,7 @@ impl InternalHttpRequest {
             _ => return Err(unknown_method_error()),
         };
         let path = match path.strip_prefix('/') {
-            Some(rest) if !needs_no_api_prefix(path) => format!("{BASE}{rest}"),
+            Some(rest) if !is_full_route_path(path) => format!("{BASE}{rest}"),
             Some(_) => path.to_owned(),
             None => return Err(unknown_method_error()),
         };
@@ -98,7 +98,7 @@ impl InternalHttpRequest {
 }
 
 /// Whether a path must not be prefixed with `/api/v1`: it already has that prefix, or belongs to a route outside it.
-fn needs_no_api_prefix(path: &str) -> bool {
+fn is_full_route_path(path: &str) -> bool {
     fn first_segment(path: &str) -> &str {
         path[1..].split(['/', '?']).next().unwrap_or_default()
     }

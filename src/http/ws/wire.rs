@@ -155,7 +155,7 @@ impl SocketTransport {
         }
     }
 
-    /// Whether the send queue has capacity. While it has none, the caller holds back frames that can wait.
+    /// Returns true if the send queue is below its size limit. Otherwise, the caller should delay non-urgent frames.
     pub(super) fn has_send_queue_capacity(&self) -> bool {
         self.queue.len() < self.frames_max && self.queued_bytes < QUEUED_BYTES_MAX
     }

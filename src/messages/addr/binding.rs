@@ -13,8 +13,8 @@ pub(super) enum AddrBindingState {
     Gone,
 }
 
-/// Tracks which actor instance is running at an address, and which one exited last. The latter prevents registering an
-/// instance that has already exited.
+/// Tracks which instance of a restartable actor is running at an address. Also remembers the last instance that exited,
+/// so that a late start notification cannot register a dead actor.
 #[derive(Debug, Default)]
 pub(super) struct AddrIncarnationTracker {
     pub(super) serving: AddrBindingState,
@@ -53,12 +53,12 @@ impl AddrIncarnationTracker {
     }
 }
 
-/// Bit set of which of an actor's last 64 instances were killed externally, so that those exits are not counted as
-/// crashes caused by a message.
+/// Set of an actor's recent instances (the last 64 starts) that were killed from outside. Used to avoid blaming such an
+/// exit on the message that the actor was handling.
 #[derive(Debug, Default)]
 pub(super) struct KilledIncarnationSet {
     newest: u64,
-    /// Bit set of killed generations: bit `n` stands for generation `newest - n`.
+    /// Bit `n` is set if the actor instance with start count `newest - n` was killed.
     bits: u64,
 }
 

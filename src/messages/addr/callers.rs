@@ -11,7 +11,8 @@ tokio::task_local! {
 }
 
 impl ActorName {
-    /// Runs `work` with its calls attributed to this actor.
+    /// Runs `work` and records this actor as the caller of any actor calls that it makes, for the supervision tree's
+    /// counts of pending calls.
     pub(crate) fn run_as_caller<W: Future>(self, work: W) -> impl Future<Output = W::Output> {
         CALLER.scope(self, work)
     }

@@ -29,7 +29,7 @@ pub(crate) struct QueuedMessage<M> {
     pub(crate) permit: MailboxPermit,
     pub(crate) deadline: Deadline,
     pub(crate) span: tracing::Span,
-    /// Send time, sampled for only some messages: reading the clock for each would cost too much.
+    /// Time at which the message was sent, for the mailbox wait metric. Set on only some messages, to save clock reads.
     pub(crate) sent: Option<Instant>,
 }
 
@@ -99,7 +99,7 @@ struct MailboxPermitState {
     /// Whether the message's spawned task was aborted by an actor exit. Such a message is not blamed for the exit.
     is_aborted: AtomicBool,
     call_state: OnceLock<Arc<dyn Any + Send + Sync>>,
-    /// Whether this permit counts toward the mailbox capacity; false once a renewed permit has taken over the slot.
+    /// True while this permit occupies a mailbox slot; false after the slot was transferred to a resent message.
     is_counted: AtomicBool,
 }
 
@@ -128,7 +128,8 @@ impl MailboxPermit {
         self.0.is_started.load(Ordering::Acquire)
     }
 
-    /// Records that the message's spawned work was aborted.
+    /// Records that the background task for this message was aborted, so that the message is not blamed for the actor's
+    /// exit.
     pub(crate) fn mark_aborted(&self) {
         self.0.is_aborted.store(true, Ordering::Release);
     }
@@ -148,7 +149,7 @@ impl MailboxPermit {
 
     /// Moves this mailbox slot to a new permit, so that a message resent after an actor restart is not rejected by a
     /// full mailbox.
-    pub(super) fn renew_for_resend(self) -> Self {
+    pub(super) fn transfer_slot_for_resend(self) -> Self {
         let is_counted = self.0.is_counted.swap(false, Ordering::AcqRel);
         let next = Self::new(&self.0.limit, is_counted);
         if let Some(state) = self.0.call_state.get() {

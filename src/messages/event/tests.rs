@@ -21,7 +21,7 @@ fn every_topic_has_its_name_and_its_place() {
 fn a_topic_without_a_publisher_cannot_be_followed() {
     let events = events();
     assert!(events.try_subscribe(Topic::Patterns).is_none());
-    events.mark_topics_as_having_publisher([Topic::Patterns]);
+    events.register_published_topics([Topic::Patterns]);
     assert!(events.try_subscribe(Topic::Patterns).is_some());
     assert_eq!(events.topics_with_publisher().collect::<Vec<_>>(), [Topic::Patterns]);
 }

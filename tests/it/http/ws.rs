@@ -74,8 +74,8 @@ async fn host_of(limits: HttpLimits) -> Host {
     handles.identity = identity;
     handles.inference = inference;
     let events = handles.events.clone();
-    events.mark_topics_as_having_publisher([Topic::Actors, Topic::Inference, Topic::Envelopes]);
-    events.mark_topics_as_having_publisher([Topic::Federation, Topic::Consensus]);
+    events.register_published_topics([Topic::Actors, Topic::Inference, Topic::Envelopes]);
+    events.register_published_topics([Topic::Federation, Topic::Consensus]);
     let door = test_app_over(handles, metrics.clone(), AuthMode::Local, limits.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -214,7 +214,7 @@ async fn at_most_two_pulls_run_and_sixteen_are_pending() {
     let listed = ModelCatalogue::parse("test", &entries).unwrap();
     let hub = HubClient::new(&double.url(), "", false, crate::models::hub::waits());
     let settings = settings();
-    let (events, meter) = (settings.events.clone(), settings.metrics.pull_meter());
+    let (events, meter) = (settings.events.clone(), settings.metrics.model_pull_meter());
     let models = ModelsActor::new(place.store.clone(), listed, hub, events, meter);
     let make = move || models.clone();
     let (spec, addr) =

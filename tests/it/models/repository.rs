@@ -147,7 +147,7 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
     );
     fs::write(&projector, vec![0; sound.len()]).unwrap();
     assert!(
-        store.verify_and_get_source_hashes(&installed.path, &digest).is_err(),
+        store.verify_installed_model_unchanged(&installed.path, &digest).is_err(),
         "the projector is checked on every load"
     );
     fs::write(&projector, sound).unwrap();

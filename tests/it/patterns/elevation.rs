@@ -6,7 +6,7 @@ use bizra_domain::pattern::view::RecallFilter;
 use bizra_domain::pattern::{PatternError, PatternId};
 use bizra_omega::actors::{consensus, pattern_memory};
 use bizra_omega::messages::event::{Event, EventOrLag, PatternEvent, Topic};
-use bizra_omega::messages::pattern_memory::{PatternElevationOutcome, PatternMemoryError};
+use bizra_omega::messages::pattern_memory::{PatternEndorsementOutcome, PatternMemoryError};
 use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
 
@@ -35,7 +35,7 @@ async fn a_candidate_is_elevated_by_a_decision_and_the_record_says_the_node_was_
     let house = pattern_fixture(PatternSetup::default()).await;
     let mut heard = house.settings.events.subscribe(Topic::Patterns);
     let id = candidate(&house, "Ask before you act.").await;
-    let PatternElevationOutcome { pattern, record } = house.elevate(id).await.unwrap();
+    let PatternEndorsementOutcome { pattern, record } = house.elevate(id).await.unwrap();
     let record = record.unwrap();
     assert_eq!(record.status(), "committed");
     assert_eq!((record.verify(), record.federation_mode().as_str()), (Ok(()), "solo"));
@@ -70,7 +70,7 @@ async fn elevation_needs_nine_signed_feedbacks_from_three_signers() {
     for _ in 0..20 {
         house.feedback(id, PatternFeedback::unsigned(true)).await.unwrap();
     }
-    let refused = |elevated: Result<PatternElevationOutcome, PatternMemoryError>| {
+    let refused = |elevated: Result<PatternEndorsementOutcome, PatternMemoryError>| {
         let is_it =
             matches!(elevated, Err(PatternMemoryError::Pattern(PatternError::NoCandidate { .. })));
         assert!(is_it, "{elevated:?}");

@@ -24,7 +24,7 @@ use bizra_omega::gate_runner::GateRunner;
 use bizra_omega::messages::addr::{Addr, CallError, Reply};
 use bizra_omega::messages::consensus::ConsensusMsg;
 use bizra_omega::messages::pattern_memory::{
-    PatternChangeResult, PatternElevationOutcome, PatternMatch, PatternMemoryError,
+    PatternChangeResult, PatternEndorsementOutcome, PatternMatch, PatternMemoryError,
     PatternMemoryMsg,
 };
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor, SupervisorSettings};
@@ -209,7 +209,7 @@ impl PatternFixture {
     pub(crate) async fn elevate(
         &self,
         id: PatternId,
-    ) -> Result<PatternElevationOutcome, PatternMemoryError> {
+    ) -> Result<PatternEndorsementOutcome, PatternMemoryError> {
         self.ask(|reply| PatternMemoryMsg::Elevate { id, reply }).await.unwrap()
     }
 

@@ -65,7 +65,7 @@ async fn an_in_doubt_source_retries_until_it_has_a_valid_receipt() {
             let sign = |hop| {
                 member
                     .key
-                    .sign(SignaturePurpose::Agent, &agent.permit.migration_receipt_bytes(hop))
+                    .sign(SignaturePurpose::Agent, &agent.permit.migration_ack_signing_bytes(hop))
                     .signature
                     .to_hex()
             };

@@ -280,7 +280,7 @@ pub(crate) fn gossip(
         limits: RequestLimits::default(),
         gates: gates.clone(),
         store: Arc::clone(store),
-        peer_slots: PeerRoutingEntry::create_empty_slots(),
+        peer_slots: PeerRoutingEntry::empty_routing_table(),
         edge: Addr::new("edge", 16, metrics.actor_call_meter("edge")),
         events,
         meter: metrics.federation_meter(),

@@ -22,10 +22,10 @@ impl IntoPythonResult for () {
     }
 }
 
-/// Result that PyO3 converts directly through `IntoPyObject`.
-pub(super) struct IntoPyObjectCallOutput<T>(pub(super) T);
+/// Return value of a node call that PyO3 can convert to a Python object directly, without going through JSON.
+pub(super) struct PyConvertibleResult<T>(pub(super) T);
 
-impl<T> IntoPythonResult for IntoPyObjectCallOutput<T>
+impl<T> IntoPythonResult for PyConvertibleResult<T>
 where
     T: Send + 'static + for<'py> IntoPyObject<'py>,
 {

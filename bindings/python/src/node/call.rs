@@ -143,7 +143,8 @@ impl Call {
         !matches!(*self.slot.lock(), CallState::Pending(_))
     }
 
-    /// Registers a future to wake on its event loop when the call completes. Returns False if it has already completed.
+    /// Registers an asyncio future to be woken on `event_loop` when the call completes. Returns False if the call has
+    /// already completed.
     fn notify(&self, event_loop: Py<PyAny>, future: Py<PyAny>) -> PyResult<bool> {
         self.process.check_not_forked()?;
         match &mut *self.slot.lock() {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{Error, Result};
 use crate::input::random_bytes;
 
-/// Data directory, deleted on drop if it is temporary.
+/// Data directory of a node embedded in Python; deleted on drop if it is temporary.
 #[derive(Debug)]
 pub(super) struct NodeDataDir {
     path: PathBuf,

@@ -11,7 +11,7 @@ use bizra_omega::proof::json;
 use bytes::Bytes;
 use pyo3::prelude::*;
 
-use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
+use super::answers::{JsonCallOutput, PyConvertibleResult};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, into_bytes, parse_page_limit};
@@ -61,7 +61,7 @@ impl PyEnvelopesHandle {
                 gates: None,
                 payload,
             };
-            Ok(IntoPyObjectCallOutput(PCIEnvelope::from_sealed(
+            Ok(PyConvertibleResult(PCIEnvelope::from_signed_envelope(
                 &addr.create(until, Box::new(draft), None).await??,
             )))
         })?)
@@ -84,7 +84,7 @@ impl PyEnvelopesHandle {
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
             let reports = addr.verify_many(until, items, fresh).await?;
-            Ok(IntoPyObjectCallOutput(
+            Ok(PyConvertibleResult(
                 reports.into_iter().map(EnvelopeVerification::new).collect::<Vec<_>>(),
             ))
         })?)
@@ -96,7 +96,7 @@ impl PyEnvelopesHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            Ok(IntoPyObjectCallOutput(vec![EnvelopeVerification::new(
+            Ok(PyConvertibleResult(vec![EnvelopeVerification::new(
                 addr.consume(until, bytes).await?,
             )]))
         })?)
@@ -109,7 +109,7 @@ impl PyEnvelopesHandle {
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
             let found = addr.find(until, id).await??.and_then(|logged| logged.envelope);
-            Ok(IntoPyObjectCallOutput(found.as_ref().map(PCIEnvelope::from_sealed)))
+            Ok(PyConvertibleResult(found.as_ref().map(PCIEnvelope::from_signed_envelope)))
         })?)
     }
 

@@ -9,7 +9,7 @@ use bizra_omega::messages::gate_chain::BATCH_MAX;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
+use super::answers::{JsonCallOutput, PyConvertibleResult};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, extract_scores, into_bytes};
@@ -52,9 +52,7 @@ impl PyGatesHandle {
         let addr = self.0.handles.gate_chain.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.gates, until, async move {
             let receipts = addr.check(until, profile, inputs).await?.receipts;
-            Ok(IntoPyObjectCallOutput(
-                receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>(),
-            ))
+            Ok(PyConvertibleResult(receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>()))
         })?)
     }
 

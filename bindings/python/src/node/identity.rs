@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pyo3::prelude::*;
 use serde_json::{Value, json};
 
-use super::answers::{IntoPyObjectCallOutput, JsonCallOutput};
+use super::answers::{JsonCallOutput, PyConvertibleResult};
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, into_bytes};
@@ -39,7 +39,7 @@ impl PyIdentityHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let signed = addr.sign(until, SignaturePurpose::Message, messages).await??;
             let signatures = signed.iter().map(|signed| signed.signature.to_hex());
-            Ok(IntoPyObjectCallOutput(signatures.collect::<Vec<_>>()))
+            Ok(PyConvertibleResult(signatures.collect::<Vec<_>>()))
         })?)
     }
 
@@ -60,7 +60,7 @@ impl PyIdentityHandle {
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
             let verdicts = addr.verify(until, claims).await?.into_iter();
             let faults = verdicts.map(|verdict| verdict.err().map(|why| why.to_string()));
-            Ok(IntoPyObjectCallOutput(faults.collect::<Vec<_>>()))
+            Ok(PyConvertibleResult(faults.collect::<Vec<_>>()))
         })?)
     }
 

@@ -163,7 +163,7 @@ impl PyInferenceHandle {
 }
 
 /// Returns the client address used for fair queueing: the whole Python process counts as one client.
-pub(super) fn host_process_client_identity() -> ClientIdentity {
+pub(super) fn localhost_client_identity() -> ClientIdentity {
     IpAddr::V4(Ipv4Addr::LOCALHOST).into()
 }
 
@@ -268,7 +268,7 @@ impl PyAnswerStream {
 
     /// Cancels the generation.
     fn close(&self) {
-        if self.running.is_in_owner_process() {
+        if self.running.is_in_creating_process() {
             self.work.abort();
         }
     }
@@ -277,7 +277,7 @@ impl PyAnswerStream {
 impl Drop for PyAnswerStream {
     fn drop(&mut self) {
         self.close();
-        if !self.running.is_in_owner_process() {
+        if !self.running.is_in_creating_process() {
             // After a fork, leak state shared with runtime threads, which do not exist in this process.
             std::mem::forget((Arc::clone(&self.tail), self.work.clone()));
         }

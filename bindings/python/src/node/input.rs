@@ -12,7 +12,7 @@ use crate::input::{BytesArg, parse_score};
 /// Size in bytes up to which copying an argument is cheaper than holding a reference to the Python object.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Owner of immutable Python bytes, for `Bytes::from_owner`.
+/// Wrapper that keeps a Python bytes argument alive, so that `Bytes::from_owner` can share it without copying.
 struct PyBytesOwner(BytesArg);
 
 impl AsRef<[u8]> for PyBytesOwner {

@@ -309,7 +309,7 @@ fn pattern_json(pattern: &Pattern, content: Option<String>, now_ms: i64) -> Valu
         "pinned": pattern.is_pinned,
         "candidate": pattern.is_proposable(now_ms),
         "is_elevated": pattern.elevation.is_some(),
-        "elevation": pattern.elevation.as_ref().map(elevation_decision_to_json),
+        "elevation": pattern.elevation.as_ref().map(pattern_endorsement_json),
     })
 }
 
@@ -317,7 +317,7 @@ fn embedder_json(id: &EmbedderId) -> Value {
     json!([id.name, id.version, id.dimension])
 }
 
-fn elevation_decision_to_json(elevation: &PatternConsensusAcceptance) -> Value {
+fn pattern_endorsement_json(elevation: &PatternConsensusAcceptance) -> Value {
     json!({
         "proposal_id": elevation.proposal.to_string(),
         "height": elevation.height,

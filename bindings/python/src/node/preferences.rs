@@ -1,8 +1,8 @@
 //! Preference calls of the embedded node. A subject is the user whose preferences are learned.
 
 use bizra_omega::domain::preference::{
-    ForgetScope, InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting,
-    PreferenceSubjectId, PreferenceSubjectPagination, PreferenceWithConfidence,
+    InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting, PreferenceSubjectId,
+    PreferenceSubjectPagination, PreferenceWithConfidence, PreferencesToDelete,
     ValidatedPreference, append_preferences,
 };
 use bizra_omega::messages::preferences::PreferencesError;
@@ -131,15 +131,17 @@ fn preference_entry_json(entry: &PreferenceWithConfidence) -> Value {
     })
 }
 
-fn parse_forget_scope(kind: Option<&str>, key: Option<&str>) -> Result<ForgetScope> {
+fn parse_forget_scope(kind: Option<&str>, key: Option<&str>) -> Result<PreferencesToDelete> {
     Ok(match (kind.map(PreferenceKind::parse).transpose()?, key) {
-        (None, None) => ForgetScope::All,
+        (None, None) => PreferencesToDelete::All,
         (None, Some(_)) => {
             let message = "the `key` argument requires the `type` argument";
             return Err(invalid_argument("type", "INVALID_PREFERENCE", message));
         }
-        (Some(kind), None) => ForgetScope::Kind(kind),
-        (Some(kind), Some(key)) => ForgetScope::Slot(PreferenceSetting::parse(kind, Some(key))?),
+        (Some(kind), None) => PreferencesToDelete::Kind(kind),
+        (Some(kind), Some(key)) => {
+            PreferencesToDelete::Slot(PreferenceSetting::parse(kind, Some(key))?)
+        }
     })
 }
 

@@ -136,7 +136,7 @@ pub(super) fn stop_all(py: Python<'_>, seconds: f64) {
             .map(|nodes| nodes.iter().filter_map(Weak::upgrade).collect::<Vec<_>>());
         // Skip nodes inherited from a parent process through fork.
         let ours: Vec<_> =
-            all.into_iter().flatten().filter(|node| node.is_in_owner_process()).collect();
+            all.into_iter().flatten().filter(|node| node.is_in_creating_process()).collect();
         for node in &ours {
             node.stop();
         }

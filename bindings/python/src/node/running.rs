@@ -24,7 +24,8 @@ use super::loops::EventLoopNotifier;
 use super::process::{self, CreatorProcessId};
 use crate::error::{Error, ExceptionClass, Result};
 
-/// Maximum in-flight calls per node, including queued ones: at most a few hundred megabytes of typical messages.
+/// Maximum number of unfinished calls from Python to one node, including queued ones. Bounds their memory use to a few
+/// hundred megabytes for typical messages.
 const CALLS_MAX: usize = 65_536;
 
 /// Maximum call timeout in seconds. Larger values are probably in the wrong unit.
@@ -108,7 +109,8 @@ pub(super) struct SharedNodeState {
     handle: Handle,
     loops: EventLoopNotifier,
     calls: Arc<Semaphore>,
-    /// Set once the node is asked to stop. Answer streams end at that point, since Python may never read from them again.
+    /// Shutdown signal, set once the node is asked to stop. Ends all answer streams, so that an unread stream cannot
+    /// delay the shutdown.
     is_stopping: watch::Sender<bool>,
     pub(super) handles: ActorHandles,
     pub(super) limiters: ActorCallSemaphores,
@@ -233,7 +235,7 @@ impl RunningNodeHandle {
 }
 
 impl SharedNodeState {
-    pub(super) fn is_in_owner_process(&self) -> bool {
+    pub(super) fn is_in_creating_process(&self) -> bool {
         self.process.is_current_process()
     }
 
@@ -352,7 +354,7 @@ impl SharedNodeState {
     }
 
     /// Begins to stop the node and returns a call that completes when it has stopped.
-    pub(super) fn stop_with_completion_call(self: &Arc<Self>) -> Result<Call> {
+    pub(super) fn stop_and_notify_when_done(self: &Arc<Self>) -> Result<Call> {
         self.process.check_not_forked()?;
         self.stop();
         let (call, filler) = Call::new(&self.loops);

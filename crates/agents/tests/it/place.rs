@@ -52,7 +52,7 @@ fn turn(
     next: Result<AgentNextAction, AgentInvocationError>,
 ) -> Agent {
     let seen = first(place);
-    let Some(NextAgentStep::Turn(event)) = AgentRegistry::due_action(&seen, 9000) else {
+    let Some(NextAgentStep::Turn(event)) = AgentRegistry::next_due_step(&seen, 9000) else {
         panic!("{seen:?}")
     };
     let mut effects = AgentInvocationEffects::unchanged(&seen.agent);
@@ -204,7 +204,7 @@ fn the_oldest_endings_are_forgotten() {
         );
         place.apply_persisted_entries(place.kill(&name, now_ms).unwrap().rows);
         place.apply_persisted_entries(
-            place.record_outcome_envelope(place.find(&name).unwrap(), json!({}), now_ms).rows,
+            place.store_signed_agent_result(place.find(&name).unwrap(), json!({}), now_ms).rows,
         );
     }
     place.apply_persisted_entries(place.sweep_expired(300).rows);
@@ -269,7 +269,7 @@ fn a_kill_frees_the_room_of_a_visitor_whose_home_is_silent() {
         );
         place.apply_persisted_entries(place.kill(id, 0).unwrap().rows);
         place.apply_persisted_entries(
-            place.record_outcome_envelope(place.find(id).unwrap(), json!({}), 0).rows,
+            place.store_signed_agent_result(place.find(id).unwrap(), json!({}), 0).rows,
         );
         if is_in_doubt {
             place.apply_persisted_entries(

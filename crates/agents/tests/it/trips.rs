@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bizra_agents::agent::{AgentEvent, AgentNextAction};
 use bizra_agents::permit::AgentCapabilityGrant;
 use bizra_agents::place::{
-    AgentLocation, AgentRecord, AgentRegistry, AgentWritesAndReplies, NextAgentStep,
+    AgentLocation, AgentRecord, AgentRegistry, AgentRegistryChanges, NextAgentStep,
 };
 use bizra_agents::turn::AgentInvocationEffects;
 use rand::rngs::StdRng;
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// Persists the changes and returns whether the node survives to act on them.
-    fn write(&mut self, at: usize, point: &str, changes: AgentWritesAndReplies) -> bool {
+    fn write(&mut self, at: usize, point: &str, changes: AgentRegistryChanges) -> bool {
         let (before, after) = (self.is_faulty(0.05), self.is_faulty(0.05));
         for (key, row) in changes.rows.iter().filter(|_| !before) {
             self.disks[at].insert(key.clone(), serde_json::to_vec(row).unwrap());
@@ -78,7 +78,7 @@ impl World {
     fn work(&mut self, at: usize, number: usize) {
         let (place, now_ms) = (&self.places[at], self.clock(at));
         let Ok(record) = place.find(&format!("{number:032x}")).cloned() else { return };
-        let (point, changes) = match AgentRegistry::due_action(&record, now_ms) {
+        let (point, changes) = match AgentRegistry::next_due_step(&record, now_ms) {
             None => return,
             Some(NextAgentStep::Turn(event)) => {
                 let mut effects = AgentInvocationEffects::unchanged(&record.agent);
@@ -96,7 +96,7 @@ impl World {
                 )
             }
             Some(NextAgentStep::Seal(_)) => {
-                ("seal", place.record_outcome_envelope(&record, json!({}), now_ms))
+                ("seal", place.store_signed_agent_result(&record, json!({}), now_ms))
             }
             Some(NextAgentStep::Offer(ticket)) if now_ms >= ticket.expires_ms => {
                 ("expiry", place.abort_migration(&record, "late", now_ms))

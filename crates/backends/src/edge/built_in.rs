@@ -142,7 +142,8 @@ impl BuiltInEngine {
         .await
     }
 
-    /// Checks whether this model generated `answer` at time `now`; see [`bizra_engine::check::check_model_generated_answer`].
+    /// Checks whether this model generated `answer` to `request`. `now` is the date that was passed to the chat
+    /// template. See [`bizra_engine::check::check_model_generated_answer`].
     ///
     /// # Errors
     /// If prompt and answer exceed the context window, the chat template rejects them, or the engine exits.
@@ -202,8 +203,7 @@ impl EngineAddress {
         TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await.map(BufReader::new)
     }
 
-    /// Sends the secret that authenticates the connection, and one JSON request line to the engine, and waits for its
-    /// acknowledgement.
+    /// Sends one JSON request line to the engine, prefixed with the shared secret, and waits for the acknowledgement.
     async fn send(&self, connection: &mut BufReader<TcpStream>, line: &str) -> io::Result<()> {
         connection.write_all(format!("{}{line}\n", self.key).as_bytes()).await?;
         connection.read_u8().await.map(drop)

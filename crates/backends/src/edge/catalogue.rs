@@ -49,14 +49,14 @@ impl ScannedModel {
     }
 }
 
-/// Role of one of a model's engine processes. The main engine serves all requests except those that llama.cpp would
-/// answer incorrectly or more slowly.
+/// Purpose of an inference engine process. A model has a main process, and can have specialized ones for requests that
+/// the main one would answer incorrectly or more slowly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EngineProcessPurpose {
     /// Default engine process of a model, used for every request that does not need a specialized one.
     Main,
-    /// llama.cpp without speculative decoding, for log probabilities: llama.cpp reports drafted tokens with probability
-    /// 1, and speculation cannot be disabled per request.
+    /// A llama.cpp process with speculative decoding disabled, for requests that ask for log probabilities. With
+    /// speculation, which is a per-process setting, llama.cpp reports probability 1 for drafted tokens.
     Logprobs,
     /// Built-in engine, used when it is faster than llama.cpp, and for prompt log probabilities, which llama.cpp does
     /// not return.
@@ -113,8 +113,8 @@ impl ModelScanner {
         ))
     }
 
-    /// Scans for all models, reading each file's header once. Blocking. The llama.cpp settings `server` are attached to
-    /// each model that llama.cpp can run.
+    /// Lists all models on this machine, reading only GGUF headers that are not cached. Blocking. Each model that
+    /// llama.cpp can run gets the launch settings `server`.
     ///
     /// The first entry is the default model: the first configured one, else the newest chat model (preferring one with
     /// a chat template), else a damaged installed model (so that the user is told to repair it), else the demo.

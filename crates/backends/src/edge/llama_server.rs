@@ -131,9 +131,9 @@ impl LlamaServerSettings {
         Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
     }
 
-    /// Returns the settings for checking whether a model generated an answer: the same executable and threads, one
-    /// request at a time, and no performance tuning.
-    pub(crate) fn for_checking(self) -> Self {
+    /// Returns launch settings for verifying which model generated an answer. Keeps the executable and thread count,
+    /// runs one request at a time, and drops performance tuning.
+    pub(crate) fn for_answer_verification(self) -> Self {
         let Self { program, threads, .. } = self;
         Self { program, threads, parallel: 1, has_full_swa_cache: true, ..Self::default() }
     }
@@ -517,7 +517,7 @@ impl LlamaServer {
         let sampling = SamplingParams { seed, ..request.sampling.clone().with_engine_defaults() };
         let mut request = InferenceRequest { sampling, ..request.clone() };
         // With `tool_choice`, the model could generate text until the context is full before it calls the tool.
-        let forced = request.forced_call_as_structured_output();
+        let forced = request.required_tool_call_to_structured_output();
         let is_call = forced.is_some();
         request = forced.unwrap_or(request);
         if request.form == InferenceRequestKind::Chat && !self.has_template {

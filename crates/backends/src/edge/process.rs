@@ -40,7 +40,7 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
     /// Returns the engine's name and build version, as recorded in signed answers (envelopes).
     fn build_id(&self) -> &str;
 
-    /// Whether the engine can continue the partial answer `prefix` to `request` without generating it again.
+    /// Whether the engine can resume an interrupted answer to `request` from its already generated part, `prefix`.
     fn can_prefill(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool;
 
     /// Starts generating; `now` is the date that chat templates see. Fails with [`ServerError::Rejected`] if the chat
@@ -73,8 +73,8 @@ pub async fn generate_text(
     }
 }
 
-/// Resolves when `probe` takes longer than [`LIVENESS_TIMEOUT`]. Lack of output alone proves nothing: the engine may be
-/// prefilling a long prompt, possibly of another request.
+/// Repeats the liveness check `probe`, and resolves once a check takes longer than [`LIVENESS_TIMEOUT`]. This tells a
+/// hung engine from one that is silent because it is processing a long prompt.
 pub(super) async fn wait_until_unresponsive<F: Future>(probe: impl Fn() -> F) {
     loop {
         sleep(LIVENESS_INTERVAL).await;

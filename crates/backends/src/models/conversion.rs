@@ -42,9 +42,10 @@ pub(super) fn weight_files_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 impl GgufConversionPlan {
-    /// Validates the config and tokenizer files in `folder`, and chooses a quantization for `weights`, which need not
-    /// be downloaded yet. Encoders are small and stay `F32`; decoders get `Q8_0`, or fewer bits if that does not fit in
-    /// memory.
+    /// Plans the conversion of a safetensors model to GGUF: validates the config and tokenizer files in `folder`, and
+    /// chooses the quantization. The `weights` files need not be downloaded yet.
+    ///
+    /// Encoders are small and stay `F32`; decoders get `Q8_0`, or fewer bits if that does not fit in memory.
     pub(super) fn plan(
         folder: &Path,
         title: &str,

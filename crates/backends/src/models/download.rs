@@ -35,9 +35,9 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Shared callback that receives the progress of a model download, callable from any thread.
 pub type SharedProgressCallback = Arc<dyn Fn(PullProgress) + Send + Sync>;
 
-/// State shared by the file downloads of one pull.
+/// Downloader for the files of one model or llama.cpp build, which reports their combined progress.
 #[derive(Clone)]
-pub(super) struct PullDownloader {
+pub(super) struct FileSetDownloader {
     store: ModelStore,
     hub: HubClient,
     name: ModelName,
@@ -60,7 +60,7 @@ pub async fn pull(
     now_ms: u64,
     progress: SharedProgressCallback,
 ) -> Result<InstalledModel, ModelStoreError> {
-    let download = PullDownloader::new(store, hub, &plan.name, plan.total_bytes(), progress);
+    let download = FileSetDownloader::new(store, hub, &plan.name, plan.total_bytes(), progress);
     // Cancel the blocking tasks when this future is dropped.
     let _guard = download.stop.drop_guard();
     let limit = hub.timeouts().total;
@@ -75,7 +75,7 @@ pub async fn pull(
     }
 }
 
-impl PullDownloader {
+impl FileSetDownloader {
     pub(super) fn new(
         store: &ModelStore,
         hub: &HubClient,
@@ -105,7 +105,10 @@ impl PullDownloader {
         let mut lock = self
             .wait_for_lock(|pull| {
                 pull.store.create_dirs()?;
-                PartialFile::open_path(&pull.store, pull.store.pending_pull_path(&pull.name))
+                PartialFile::open_path(
+                    &pull.store,
+                    pull.store.unfinished_pull_record_path(&pull.name),
+                )
             })
             .await?;
         let folder = lock.path().with_extension("d");

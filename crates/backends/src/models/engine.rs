@@ -27,7 +27,7 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 
 use crate::edge::llama_server::{LlamaServerSettings, PROGRAM, command_output, query_version};
-use crate::models::download::{PullDownloader, SharedProgressCallback};
+use crate::models::download::{FileSetDownloader, SharedProgressCallback};
 use crate::models::hub::{HubClient, parse_secure_url};
 use crate::models::part::{PartialFile, random_file_name};
 use crate::models::plan::FileToDownload;
@@ -167,7 +167,7 @@ pub async fn install_llama_cpp(
         .map_err(|source| ModelStoreError::io(&config.node.data_dir, source))?;
     let store = ModelStore::from_config(config);
     store.create_dirs()?;
-    let lock = store.pending_pull_path(&name);
+    let lock = store.unfinished_pull_record_path(&name);
     let lock = PartialFile::open_path(&store, lock)?
         .ok_or_else(|| ModelStoreError::DownloadInProgress(name.clone()))?;
     let installer = LlamaCppInstaller { store, hub, name, on_progress };
@@ -293,7 +293,7 @@ impl LlamaCppInstaller {
         folder: &Path,
     ) -> Result<(), String> {
         let total = files.iter().map(|file| file.blob.bytes).sum();
-        let mut download = PullDownloader::new(
+        let mut download = FileSetDownloader::new(
             &self.store,
             &self.hub,
             &self.name,

@@ -47,8 +47,8 @@ pub struct HubTimeouts {
 }
 
 impl Default for HubTimeouts {
-    /// Returns the default timeouts: a busy Hugging Face Hub may need 10 s to connect and 30 s to respond; under 1
-    /// KiB/s for a minute is a stalled transfer; 12 h allows for about 5 GB at 100 KB/s.
+    /// Returns the default download timeouts: 10 s to connect, 30 s for the response headers, and 12 h in total (about
+    /// 5 GB at 100 KB/s). A download counts as stalled after a minute below 1 KiB/s.
     fn default() -> Self {
         Self {
             connect: Duration::from_secs(10),

@@ -181,8 +181,8 @@ impl ModelStore {
         })
     }
 
-    /// Stages a model file whose digest is not known in advance: `fill` writes it to a temporary file, which is removed
-    /// if `fill` fails.
+    /// Creates a model file, ready for installation, by letting `fill` write to a temporary file. The file is hashed
+    /// while it is written, and removed if `fill` fails.
     pub(super) fn stage_new_file(
         &self,
         fill: impl FnOnce(&mut PartialFile) -> Result<(), ModelStoreError>,
@@ -216,7 +216,7 @@ impl ModelStore {
     }
 }
 
-/// Hashes a file in place, to be linked instead of copied.
+/// Computes the SHA-256 of a model file outside the store, and prepares it for installation as a link, not a copy.
 fn stage_file_as_link(
     path: &Path,
     stop: &StopFlag,

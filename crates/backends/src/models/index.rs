@@ -150,8 +150,8 @@ impl ModelStore {
         Ok(freed)
     }
 
-    /// Checks, before downloading, that a pull can be installed as `name`. A pull may replace an earlier pull, but not
-    /// a different imported model.
+    /// Checks that a model about to be downloaded can be installed as `name`. Fails if the index is full, or if the
+    /// name belongs to a different model that was imported from a local file.
     pub(super) fn check_installable(
         &self,
         name: &ModelName,
@@ -270,7 +270,8 @@ impl ModelStore {
         Ok(())
     }
 
-    /// Applies `change` to all installed models with the same content as `reference`, and writes the index if it changed.
+    /// Applies `change` to the index record of every installed model with the same files as `reference`, and saves the
+    /// index if it changed.
     pub(super) fn update_same_content_records(
         &self,
         reference: &ModelRecord,

@@ -15,7 +15,7 @@ use crate::models::{ModelStore, ModelStoreError, is_locked};
 /// Maximum entries scanned in the `partial` directory, which holds unfinished downloads.
 const PARTIALS_MAX: usize = 4096;
 
-/// Contents of the `.pull` file that records an unfinished pull.
+/// Record of an unfinished model download, stored as a `.pull` file: the model's name, source and files.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct UnfinishedPullRecord {
     pub(super) name: ModelName,
@@ -25,18 +25,18 @@ pub(super) struct UnfinishedPullRecord {
 
 impl ModelStore {
     /// Returns the path of the `.pull` file that records an unfinished download of the model `name`.
-    pub(super) fn pending_pull_path(&self, name: &ModelName) -> PathBuf {
+    pub(super) fn unfinished_pull_record_path(&self, name: &ModelName) -> PathBuf {
         let id = domain_separated_digest(name.as_str().to_ascii_lowercase().as_bytes());
         self.partial_dir().join(format!("{}.pull", id.to_hex()))
     }
 
-    /// Returns the paths of a pull's partial files, followed by that of its `.pull` file.
+    /// Returns all files of an unfinished model download: the partial files, then the `.pull` file that lists them.
     pub(super) fn pending_pull_file_paths(&self, pending: &UnfinishedPullRecord) -> Vec<PathBuf> {
         pending
             .blobs
             .iter()
             .map(|blob| self.partial_path(&blob.sha256))
-            .chain([self.pending_pull_path(&pending.name)])
+            .chain([self.unfinished_pull_record_path(&pending.name)])
             .collect()
     }
 

@@ -61,9 +61,10 @@ pub(super) struct FileToDownload {
 /// Method of installing a pulled model: use its GGUF files, convert it from safetensors, or link it from a cache.
 #[derive(Clone, Debug)]
 pub(super) enum InstallMethod {
-    /// The files are GGUF shards, optionally followed by a projector.
+    /// Install the downloaded GGUF files as they are: the model's shards, then its vision projector, if any.
     Gguf { has_projector: bool, converted_from: Vec<Blob> },
-    /// The files are safetensors weights called `names`, to be converted using the config and tokenizer `side_files`.
+    /// Convert safetensors weights to GGUF. `names` lists the weight files, `side_files` the config and tokenizer
+    /// files.
     Convert {
         repository: String,
         tag: Option<String>,

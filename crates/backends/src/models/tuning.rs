@@ -92,7 +92,7 @@ pub struct EngineBreakEvenPromptLengths(BTreeMap<String, usize>);
 
 /// Prefill and decode time of an engine, in seconds per token.
 #[derive(Clone, Copy, Debug)]
-pub struct PrefillDecodeSecondsPerToken {
+pub struct EngineTokenTimings {
     prefill: f64,
     decode: f64,
 }
@@ -138,7 +138,7 @@ impl EngineBreakEvenPromptLengths {
     }
 }
 
-impl PrefillDecodeSecondsPerToken {
+impl EngineTokenTimings {
     /// Returns the prompt length in tokens below which the built-in engine (`self`) finishes a typical answer sooner
     /// than llama.cpp (`server`). The built-in engine has no prompt cache, so it prefills the whole prompt for every
     /// request.
@@ -157,7 +157,7 @@ impl PrefillDecodeSecondsPerToken {
 /// If the engine fails or the model generates too few tokens.
 pub async fn measure_prefill_and_decode_times(
     engine: &dyn EngineProcess,
-) -> Result<PrefillDecodeSecondsPerToken, ServerError> {
+) -> Result<EngineTokenTimings, ServerError> {
     let raw = RawInferenceRequest {
         prompt: code_edit_benchmark_prompt(0..2),
         form: InferenceRequestKind::Completion,
@@ -183,7 +183,7 @@ pub async fn measure_prefill_and_decode_times(
         ));
     };
     later.sort_unstable_by(f64::total_cmp);
-    Ok(PrefillDecodeSecondsPerToken {
+    Ok(EngineTokenTimings {
         prefill: *first / prompt_tokens as f64,
         decode: later[later.len() / 2],
     })
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     fn only_a_clearly_slower_llama_cpp_loses_requests() {
-        let times = |decode| PrefillDecodeSecondsPerToken { prefill: 0.5, decode };
+        let times = |decode| EngineTokenTimings { prefill: 0.5, decode };
         let lengths =
             [0.5, 1.1, 2.0].map(|server| times(1.0).break_even_prompt_tokens(times(server)));
         assert_eq!(lengths, [0, 0, 2 * ANSWER_TOKENS as usize]);

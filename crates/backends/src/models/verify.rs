@@ -45,12 +45,15 @@ impl ModelStore {
         Ok(verified)
     }
 
-    /// Verifies that the model at `path`, whose weights have this `digest`, is what was installed, and returns the hex
-    /// SHA-256 of the files that it was converted from. Paths outside the model store always pass.
+    /// Verifies that the model at `path` is unchanged since its installation; `digest` is the current digest of its
+    /// weights.
+    ///
+    /// Returns the hex SHA-256 of each safetensors file that the model was converted from, if any. A path outside the
+    /// model store is not checked.
     ///
     /// # Errors
     /// A description of the damage, with the command that repairs it.
-    pub fn verify_and_get_source_hashes(
+    pub fn verify_installed_model_unchanged(
         &self,
         path: &Path,
         digest: &str,

@@ -27,7 +27,8 @@ struct ModelContextWindow {
     trained: Option<usize>,
     /// Context size with which the model is loaded, in tokens.
     running: Option<usize>,
-    /// Whether this node chose the loaded context size, and must therefore repeat it as `num_ctx` in each request.
+    /// Whether the model was loaded with a context size (`num_ctx`) that this node requested. If so, every later
+    /// request must send the same value.
     is_requested: bool,
 }
 
@@ -74,9 +75,9 @@ impl ModelContextSizes {
         };
     }
 
-    /// Whether to ask Ollama for the model's loaded context size before choosing `num_ctx`, since the operator may have
-    /// configured a large context.
-    pub(super) fn needs_refresh(&self, model: &str, required_tokens: usize) -> bool {
+    /// Whether the model's context size must be queried from Ollama again: `required_tokens` exceeds both Ollama's
+    /// default and the last known size.
+    pub(super) fn should_query_loaded_size(&self, model: &str, required_tokens: usize) -> bool {
         required_tokens > DEFAULT_TOKENS
             && self.get(model).running.is_none_or(|running| running < required_tokens)
     }

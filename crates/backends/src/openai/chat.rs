@@ -44,7 +44,7 @@ pub struct OpenAiEventStream {
     finish: Option<FinishReason>,
     usage: ChunkUsage,
     calls: ToolCallAccumulator,
-    /// Accumulated text of a forced tool call.
+    /// Text received so far, if the request forces a tool call and the whole text is to be parsed as that call.
     tool_call_text: String,
     /// Bytes of text, reasoning and tool calls received so far.
     bytes: usize,
@@ -271,7 +271,7 @@ impl OpenAiEventStream {
             .chain(ToolCall::parse_constrained_output(&self.tool_call_text));
         let logprobs = std::mem::take(&mut self.logprobs);
         let stop_sequence = self.stop_sequence.take();
-        let end = end_event_from_usage_and_calls(finish_reason, self.usage, calls.collect());
+        let end = build_generation_end_event(finish_reason, self.usage, calls.collect());
         let (token_texts, model) = (std::mem::take(&mut self.token_texts), self.model.take());
         GenerationEvent::End(GenerationEndEvent {
             logprobs,
@@ -290,7 +290,7 @@ impl OpenAiEventStream {
     }
 }
 
-fn end_event_from_usage_and_calls(
+fn build_generation_end_event(
     finish_reason: FinishReason,
     usage: ChunkUsage,
     calls: Vec<ToolCall>,
@@ -305,8 +305,8 @@ fn answer_too_long_error() -> ServerError {
     ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes"))
 }
 
-/// Length in bytes up to which an assistant prefill is not checked for being echoed by the server. Some servers repeat
-/// the prefill in their first chunk; up to this length, an identical chunk is treated as new text (`1` after `1`).
+/// Maximum length in bytes of an assistant prefill that the model could plausibly repeat by chance (`1` after `1`). A
+/// first chunk that equals such a short prefill is kept, instead of being removed as the server's echo of it.
 const AMBIGUOUS_PREFILL_BYTES_MAX: usize = 4;
 
 /// Removes the assistant prefill `prefill` from the first non-empty `text` if the server echoed it, and clears `prefill`.
@@ -352,7 +352,7 @@ pub(super) async fn read_complete_response(
         finish_reason = FinishReason::Stop;
     }
     let text = before.text + &rest.text;
-    let end = end_event_from_usage_and_calls(finish_reason, delta.usage.unwrap_or_default(), calls);
+    let end = build_generation_end_event(finish_reason, delta.usage.unwrap_or_default(), calls);
     let end = GenerationEndEvent {
         logprobs,
         stop_sequence: rest.stopped_by.or(delta.stop_sequence),
@@ -464,8 +464,8 @@ pub(super) fn message_json(chat_message: ChatMessageRef<'_>, is_llama_cpp: bool)
     message
 }
 
-/// Adds the reasoning of the partial answer being resumed to the last message. llama.cpp continues that reasoning
-/// unless answer text follows.
+/// Copies the reasoning text of an interrupted answer into the last message of `body`, so that llama.cpp resumes the
+/// answer instead of reasoning again from the start.
 pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<String, Value>) {
     let last = body.get_mut("messages").and_then(Value::as_array_mut).and_then(|it| it.last_mut());
     if let (Some(last), Some(prefix)) =

@@ -54,8 +54,8 @@ pub(super) enum Dialog {
     Help,
     /// Confirmation before injecting a fault into the named actor.
     ConfirmFault(String),
-    /// Dialog that asks for the API token. `reason` is the authentication error that opened it, and `actor` the actor
-    /// to inject a fault into once the token is entered.
+    /// Prompt for the API token, shown after the authentication error `reason`. If `actor` is set, the user is then
+    /// asked again to confirm injecting a fault into that actor.
     Token {
         input: LineInput,
         reason: String,

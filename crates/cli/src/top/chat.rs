@@ -43,7 +43,7 @@ pub(super) struct ChatStreamEvent(pub(super) u64, pub(super) ChatStreamPayload);
 #[derive(Debug)]
 pub(super) enum ChatStreamPayload {
     Text(String),
-    /// The `bizra` object of the final chunk, which contains the envelope.
+    /// End of the answer, with its signed envelope: the `bizra` field of the stream's last chunk.
     Proof(Value),
     Failed(CliError),
 }
@@ -73,8 +73,8 @@ impl ChatTabState {
         self.messages.push(ChatEntry { is_user: true, text, status: ChatAnswerStatus::Pending });
         let is_whole = |at: usize| match self.messages.get(at + 1) {
             // Omit failed turns: a rejected message would get the next request rejected too.
-            Some(answer) if self.messages[at].is_user => is_nonempty_and_not_failed(answer),
-            _ => self.messages[at].is_user || is_nonempty_and_not_failed(&self.messages[at]),
+            Some(answer) if self.messages[at].is_user => is_usable_as_chat_history(answer),
+            _ => self.messages[at].is_user || is_usable_as_chat_history(&self.messages[at]),
         };
         let messages = (0..self.messages.len()).filter(|at| is_whole(*at)).map(|at| {
             let ChatEntry { is_user: is_question, text, .. } = &self.messages[at];
@@ -121,7 +121,7 @@ impl ChatTabState {
     }
 }
 
-fn is_nonempty_and_not_failed(answer: &ChatEntry) -> bool {
+fn is_usable_as_chat_history(answer: &ChatEntry) -> bool {
     !answer.text.is_empty() && !matches!(answer.status, ChatAnswerStatus::Failed(_))
 }
 

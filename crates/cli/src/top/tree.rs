@@ -28,7 +28,7 @@ pub(super) struct ActorTreeNode {
     processes: Vec<ActorTreeNode>,
 }
 
-/// Count and total handling time for one message type.
+/// Number of messages of one type that an actor has handled, and the total time spent on them.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct MessageKindStats {

@@ -18,14 +18,14 @@ use crate::gossip::roster::MEMBERS_MAX;
 
 /// Maximum size of a transaction in bytes; fits the largest pattern proposal with its gate receipt.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 96 << 10;
-/// Maximum size in bytes of a proposed pattern's gate receipt (the guardrail verdicts). Limited because no gate inspects
-/// the receipt itself.
+/// Maximum size, in bytes, of the content check results (gate receipt) attached to a pattern proposal. The receipt's
+/// own content is not checked, so the limit keeps it from carrying much arbitrary data.
 const RECEIPT_BYTES_MAX: usize = 8 << 10;
 /// Maximum JSON nesting depth of a transaction, with headroom for the documents that embed it.
 const DEPTH_MAX: usize = 16;
 
-/// A governance change. It needs the owners of more than half of the validators, so that nobody gains votes by inviting
-/// their own machines (a Sybil attack).
+/// A proposed change to the validator set or the constitution. The operators of more than half of the validators must
+/// vote for it, so that nobody gains votes just by inviting their own machines (a Sybil attack).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[expect(clippy::large_enum_variant, reason = "a federation has a handful at a time")]
@@ -75,7 +75,8 @@ impl SignedPatternProposal {
         }
     }
 
-    /// Verifies the proposer's signature and gate verdicts, and returns the proposal as an undecided record.
+    /// Verifies the proposer's signature and content check results (gate receipt), and converts the proposal to a
+    /// record. The record's outcome is `Expired` until the caller sets it.
     ///
     /// # Errors
     /// When the proposer's signature is invalid, or the gate receipt does not show a pass under `constitution`.
@@ -106,7 +107,8 @@ pub enum TransactionPayload {
     Pattern(SignedPatternProposal),
     /// Votes for a governance motion on behalf of the owner of the submitting node.
     Motion(GovernanceMotion),
-    /// Commits a new checkpoint of the author's transparency log, so that the federation witnesses its entries.
+    /// Records the latest signed root (checkpoint) of the submitting validator's transparency log in the blockchain, so
+    /// that the log cannot be rewritten unnoticed.
     Checkpoint {
         /// Signed transparency log checkpoint, as signed-note text.
         note: String,
@@ -119,8 +121,8 @@ pub enum TransactionPayload {
 
 /// A chain operation, signed by a validator for inclusion at one block height.
 ///
-/// If that block omits it, the author signs it again for the next. This prevents replay attacks, with no need to track old
-/// transactions.
+/// The signature is valid only at that height, which prevents replay attacks. If the block does not include the
+/// transaction, its author signs it again for the next height.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Transaction {

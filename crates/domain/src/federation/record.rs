@@ -305,7 +305,7 @@ impl RecordedProposal {
     pub(crate) fn verify_gate_receipt(&self) -> Result<(), ProposalRecordError> {
         let judged = self
             .proposal
-            .gate_input()
+            .json_for_content_checks()
             .map_err(|error| ProposalRecordError::Malformed(error.to_string()))?;
         let is_of_this = self.gates["passed"] == true
             && self.gates["constitution"] == self.constitution.to_hex()

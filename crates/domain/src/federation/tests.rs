@@ -27,7 +27,7 @@ fn constitution() -> Digest {
 /// The record of a proposal that passed the gates and was not decided.
 pub(crate) fn expired(proposal: PatternProposal) -> RecordedProposal {
     let signed = key().sign(SignaturePurpose::Proposal, proposal.signing_bytes());
-    let judged = proposal.gate_input().unwrap();
+    let judged = proposal.json_for_content_checks().unwrap();
     RecordedProposal {
         proposer: signed.public_key,
         signature: signed.signature,

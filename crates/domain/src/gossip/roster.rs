@@ -132,7 +132,7 @@ pub fn peer_id(key: &PublicKey) -> String {
 
 /// Whether `text` is a libp2p peer id or a full node id. Names and id prefixes do not count, since another machine
 /// could claim them.
-pub fn is_member_id(text: &str) -> bool {
+pub fn is_peer_id_or_node_id(text: &str) -> bool {
     text.len() < 64 && (public_key_from_peer_id(text).is_some() || NodeId::from_hex(text).is_ok())
 }
 
@@ -190,8 +190,8 @@ impl RosterEntry {
         key.verify(SignaturePurpose::Member, &self.signing_bytes(), signature).is_ok()
     }
 
-    /// Sort key for merging two entries of one peer; the greater wins. At equal versions a removal wins, and then an
-    /// entry that has a role (older nodes drop that field).
+    /// Returns the key that resolves a conflict between two entries for the same peer; the greater key wins. A higher
+    /// version wins first, then a removal, then an entry with a role (older releases omit the role).
     fn merge_precedence(&self) -> (u64, bool, bool) {
         (self.version, !self.is_member, self.role.is_some())
     }
@@ -306,10 +306,10 @@ impl Roster {
         member
     }
 
-    /// Cascades removals to everyone whom a removed member invited, transitively.
+    /// Removes every member who was invited, directly or indirectly, by a removed member, and returns the changes.
     ///
-    /// The remover and members for which `is_exempt` is true are exempt. Every node derives the same entries independently,
-    /// which also covers invitations that the remover never saw.
+    /// Keeps the member who made the removal, and those for which `is_exempt` returns `true`. Each node computes the
+    /// same result locally, so invitees unknown to the removing member are removed too.
     pub fn cascade_removals_to_invitees(
         &mut self,
         is_exempt: impl Fn(&str) -> bool,
@@ -364,7 +364,8 @@ impl Roster {
 
     /// Merges the roster entries sent by the member `from` into this roster.
     ///
-    /// Skips entries that no admin vouches for, and entries that a former member made after its removal.
+    /// Skips entries that were neither sent nor signed by an admin, unless a member signed its own departure. Also
+    /// skips entries that a former member made after its removal.
     pub fn merge(&mut self, mut entries: Vec<RosterEntry>, from: &str) -> Vec<RosterChange> {
         let (mut changes, is_from_admin) = (Vec::new(), self.is_admin(from));
         entries.truncate(ENTRIES_MAX);

@@ -45,7 +45,7 @@ fn fake_peer_record(number: usize, version: u64) -> SignedPeerRecord {
     card
 }
 
-/// A roster version held by at least one member, with the sizes of its messages.
+/// One version of the federation's member list (roster) in the simulation, with the sizes of its gossip messages.
 struct RosterVersion {
     roster: Roster,
     digest: String,

@@ -106,10 +106,10 @@ pub enum MembershipRequest {
 pub enum MembershipResponse {
     /// Acknowledges a join or leave request. Also sent to a former member, to inform it that its membership has ended.
     Done {
-        /// Entries of all current and former members.
+        /// Roster entries of all current and former federation members.
         ///
-        /// A former member gets only its own entry, whose version shows whether it was removed or has rejoined since.
-        /// After a cascaded removal it gets the entries of all former members.
+        /// A requester that is no longer a member gets only its own entry, whose version shows whether it was removed
+        /// or has rejoined since. After a cascaded removal it gets the entries of all former members.
         members: Vec<RosterEntry>,
     },
     /// State of the responding node.
@@ -157,8 +157,8 @@ pub struct SharedModel {
     pub is_loaded: bool,
     /// Whether the model supports tool calls.
     pub calls_tools: bool,
-    /// Supported request kinds, such as `chat` or `embedding`. Strings, so that older nodes can parse a list with newer
-    /// kinds.
+    /// Request kinds that the model supports, such as `chat` or `embedding`. Kept as strings, so that an older node can
+    /// parse a list that contains kinds it does not know.
     #[serde(default = "default_request_kinds")]
     pub forms: Vec<String>,
 }
@@ -183,8 +183,8 @@ impl From<ModelInfo> for SharedModel {
 /// An inference request sent to a peer.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerInferenceRequest {
-    /// Id for the answer's envelope: 32 random hex digits chosen by the requester, so that the peer cannot reuse an older
-    /// signed answer.
+    /// Id that the peer must put in the signed envelope of its answer. The requester picks 32 random hex digits, so
+    /// that the peer cannot pass off an older signed answer as new.
     pub envelope_id: String,
     /// The inference request.
     pub request: RawInferenceRequest,
@@ -192,11 +192,13 @@ pub struct PeerInferenceRequest {
     pub wait_ms: u64,
     /// Whether to stream the text as it is generated.
     pub is_streamed: bool,
-    /// Whether the requester understands [`PeerInferenceChunk::Producer`], [`PeerInferenceChunk::Thought`] and [`PeerInferenceChunk::Heartbeat`];
-    /// earlier versions fail on them.
+    /// Whether the requester can parse the newer stream frames [`PeerInferenceChunk::Producer`],
+    /// [`PeerInferenceChunk::Thought`] and [`PeerInferenceChunk::Heartbeat`]. False for older nodes, which fail on
+    /// them.
     #[serde(default)]
     pub can_continue: bool,
-    /// Salt for the envelope's `prompt_hash`; earlier versions send none and ignore it.
+    /// Random salt that the peer uses when hashing the prompt for the answer's signed envelope (`prompt_hash`). Older
+    /// nodes neither send nor use it.
     #[serde(default)]
     pub salt: Option<Salt>,
 }
@@ -205,7 +207,8 @@ pub struct PeerInferenceRequest {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerInferenceChunk {
-    /// The next chunk of text. Empty as a progress signal during prefill, reasoning or a tool call.
+    /// The next chunk of answer text. An empty string only signals progress, while the model processes the prompt,
+    /// reasons or generates a tool call.
     Text(String),
     /// The next chunk of reasoning.
     Thought(String),
@@ -213,7 +216,8 @@ pub enum PeerInferenceChunk {
     Producer(ModelAndEngineId),
     /// Keep-alive message, sent every [`WORK_HEARTBEAT`] whether or not the model makes progress.
     Heartbeat,
-    /// The next embeddings or rerank scores. The final envelope contains only their digest.
+    /// The next batch of embeddings or rerank scores. They are sent in this frame because the signed envelope that ends
+    /// the stream holds only their digest.
     Vectors(Vec<EncoderOutputVector>),
     /// Final frame: the signed envelope, which contains the whole answer.
     Envelope(Value),

@@ -37,7 +37,7 @@ pub struct AnthropicMessageOptions {
 pub struct CacheBreakpoint {
     /// Value of the `cache_control` field; `null` if there is no prompt cache breakpoint.
     pub control: Value,
-    /// Position of the `cache_control` marker, as the number of text lines that follow it. Lines are counted because
-    /// redaction changes byte offsets but not line counts.
+    /// Number of text lines after the `cache_control` marker, which locates the marker in its text. A byte offset would
+    /// not work, because secret redaction changes the text's length but not its line count.
     pub trailing_lines: usize,
 }

@@ -83,7 +83,8 @@ pub enum BreakerTransition {
 /// Permit for one call through a [`Breaker`], to be returned with the call's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SingleBreakerPermit {
-    /// The breaker's transition count when the call started.
+    /// Number of state changes that the circuit breaker had made when the call started. Used to ignore the call's
+    /// outcome if the state has changed since.
     era: u64,
 }
 
@@ -130,7 +131,8 @@ impl Breaker {
         self.status(now) != BreakerStatus::Open && self.state != BreakerInternalState::Probing
     }
 
-    /// Acquires a permit for one call; `None` if calls are rejected. After the open period only the probe gets one.
+    /// Acquires a permit for one backend call; `None` if the circuit breaker rejects it. A half-open breaker grants a
+    /// single permit, for a trial call.
     pub fn try_acquire(&mut self, now: Duration) -> Option<SingleBreakerPermit> {
         if !self.would_allow(now) {
             return None;

@@ -11,19 +11,19 @@ use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use crate::inference::tools::StructuredOutputFormat;
 use crate::inference::{AnswerChunk, BackendError, InferenceRequest, Tier, TimeoutStage};
 
-/// Maximum consecutive interruptions of a stream without a new token. The request then fails, since it may be what
-/// crashes the engine.
+/// Maximum number of times in a row that an answer stream may be interrupted without producing a token. The request
+/// then fails instead of being retried, because it may be what crashes the engine.
 pub const STALLS_MAX: usize = 4;
 
 /// Maximum number of segments in an answer that was resumed after interruptions. Each takes about 250 bytes of the
 /// envelope.
 const PARTS_MAX: usize = 256;
 
-/// Missed [heartbeats](crate::gossip::wire::WORK_HEARTBEAT) after which an answer streamed by a federation member fails
-/// over to another backend: 3 to 50.
+/// Returns how many [heartbeats](crate::gossip::wire::WORK_HEARTBEAT) (3 to 50) a peer may miss while streaming an
+/// answer before the request moves to another backend.
 ///
-/// QUIC takes seconds to report a crash. A needless failover makes the new backend prefill `prompt_tokens` again, so the
-/// wait grows with the prompt, by a fifth of that prefill time (assuming 2,000 tokens per second).
+/// Heartbeats detect a crash sooner than QUIC, which takes seconds. The limit grows by one per 1,000 prompt tokens,
+/// because the new backend has to process the whole prompt again, which makes a false alarm costlier.
 pub fn heartbeats_missed_max(prompt_tokens: usize) -> u32 {
     3 + (prompt_tokens / 1000).min(47) as u32
 }
@@ -86,7 +86,8 @@ impl AnswerPrefix {
         }
     }
 
-    /// Unsalted digest of the partial answer's text and reasoning, which earlier bizra versions signed when resuming an answer.
+    /// Hashes the partial answer's text and reasoning, without a salt. Needed for compatibility with older nodes, which
+    /// put this hash in the signed envelope of a resumed answer.
     pub fn digest(&self) -> Digest {
         let Self { text, thoughts, .. } = self;
         let named = format!("inference-prefix-v1:{}:{thoughts}{text}", thoughts.len());
@@ -230,7 +231,8 @@ pub struct AnswerSegment {
 }
 
 impl BackendError {
-    /// Whether an answer may be continued after this error: the backend is at fault, not the request or the text.
+    /// Whether a streamed answer that this error interrupted may be resumed by a retry or on another backend. True if
+    /// the backend failed, false if the request or the generated text caused the error.
     pub const fn allows_stream_failover(&self) -> bool {
         matches!(
             self,
@@ -277,7 +279,7 @@ impl StreamTranscript {
 
     /// Whether `backend` is a candidate for continuing the answer. If the model's digest is unknown, only the backend
     /// that began the answer is.
-    pub fn can_continue_on(&self, backend: &str) -> bool {
+    pub fn can_resume_on_backend(&self, backend: &str) -> bool {
         self.parts
             .first()
             .is_some_and(|it| it.producer.model_digest.is_some() || it.backend == backend)
@@ -318,8 +320,9 @@ impl StreamTranscript {
         }
     }
 
-    /// Whether the interrupted answer may be resumed again, that is, the failover limit is not reached.
-    pub fn is_within_failover_limit(&self) -> bool {
+    /// Whether the interrupted answer may be resumed once more. False if it has not started, has too many segments, or
+    /// was interrupted too often in a row without a new token.
+    pub fn can_resume_again(&self) -> bool {
         self.stalls + 1 < STALLS_MAX && (1..PARTS_MAX).contains(&self.parts.len())
     }
 
@@ -387,11 +390,11 @@ mod tests {
         let mut transcript = begun(Some("1"));
         for _ in 0..100 {
             transcript.begin_segment(part("a", Some("1")));
-            assert!(transcript.is_within_failover_limit());
+            assert!(transcript.can_resume_again());
             transcript.push(&AnswerChunk::Reasoning("hm".into()));
         }
         (0..STALLS_MAX).for_each(|_| _ = transcript.begin_segment(part("a", Some("1"))));
-        assert!(!transcript.is_within_failover_limit());
+        assert!(!transcript.can_resume_again());
     }
 
     #[test]

@@ -330,8 +330,8 @@ impl InferenceRequest {
             .filter(|it| !it.trim().is_empty())
     }
 
-    /// Joins the history into one text for the gates: the reasoning, text and tool call arguments of each turn,
-    /// separated by empty lines. `None` if the history is empty or blank.
+    /// Joins the chat history into one text for the content checks (gates) to scan: each message's reasoning, text and
+    /// tool call arguments, separated by empty lines. `None` if the history is empty or blank.
     pub fn history_text(&self) -> Option<String> {
         let texts = self.history.iter().flat_map(|turn| {
             [turn.reasoning(), turn.text()]

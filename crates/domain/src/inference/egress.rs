@@ -37,7 +37,8 @@ pub fn is_cloud_model(name: &str) -> bool {
     name.ends_with(":cloud") || name.ends_with("-cloud")
 }
 
-/// Whether redacted secrets may be restored in a tool call's arguments, which requires the tool to be in `allowed`.
+/// Whether the placeholders of redacted secrets in a tool call's arguments may be replaced by the real secrets. True if
+/// the tool's name is in `allowed`.
 ///
 /// `*` allows every tool. A shell command that only runs Codex's `apply_patch` counts as that tool.
 pub fn may_restore_secrets(call: &ToolCall, allowed: &[String]) -> bool {
@@ -156,8 +157,9 @@ pub fn key_value_for_secret_scan(key: Option<&str>, text: &str) -> Option<String
 }
 
 impl ToolCall {
-    /// The tool's name and the decoded argument values, one per line, for the gates.
-    pub fn gate_input_text(&self) -> String {
+    /// Formats the tool call as text for the content checks (gates) to scan: the tool's name, then each string argument
+    /// on its own line.
+    pub fn to_text_for_content_scan(&self) -> String {
         let mut all = self.name.clone();
         edit_strings_in_serialized_json(&mut self.arguments.clone(), &mut |key, text| {
             all.extend(["\n", key_value_for_secret_scan(key, text).as_ref().unwrap_or(text)])

@@ -262,7 +262,7 @@ pub enum InferenceError {
     #[error("the answer does not match the requested format: {0}; retry or use another model")]
     Format(String),
     /// The model does not exist, or not in the requested tier.
-    #[error("model not found: {model}{}; available: {}{}", in_tier_suffix(*tier), if available.is_empty() { "none".to_owned() } else { available.join(", ") }, tier.map_or(ALIAS_ADVICE, |_| ""))]
+    #[error("model not found: {model}{}; available: {}{}", format_tier_for_error_message(*tier), if available.is_empty() { "none".to_owned() } else { available.join(", ") }, tier.map_or(ALIAS_ADVICE, |_| ""))]
     UnknownModel {
         /// Requested model.
         model: String,
@@ -359,7 +359,7 @@ fn prompt_too_long_message(prompt_tokens: usize, context_tokens: usize) -> Strin
 
 const ALIAS_ADVICE: &str = ". The owner can add names in inference.aliases";
 
-fn in_tier_suffix(tier: Option<Tier>) -> String {
+fn format_tier_for_error_message(tier: Option<Tier>) -> String {
     tier.map(|tier| format!(" in tier {tier}")).unwrap_or_default()
 }
 

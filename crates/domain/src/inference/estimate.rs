@@ -85,8 +85,8 @@ pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
 ///
 /// Words take a token or two, digits and punctuation more, and a single space merges with the next word.
 fn estimate_text_tokens(text: &str) -> usize {
-    /// Character class, and the bytes per token in a run of that class.
-    fn class_and_bytes_per_token(letter: char) -> (u8, usize) {
+    /// Returns the class of a character, and the estimated number of bytes per token in text made of that class.
+    fn char_class_and_bytes_per_token(letter: char) -> (u8, usize) {
         match letter {
             'a'..='z' | 'A'..='Z' => (0, 7),
             '0'..='9' => (1, 2),
@@ -99,9 +99,10 @@ fn estimate_text_tokens(text: &str) -> usize {
     let mut tokens = 0;
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let (group, bytes_max) = class_and_bytes_per_token(first);
-        let end =
-            rest.find(|letter| class_and_bytes_per_token(letter).0 != group).unwrap_or(rest.len());
+        let (group, bytes_max) = char_class_and_bytes_per_token(first);
+        let end = rest
+            .find(|letter| char_class_and_bytes_per_token(letter).0 != group)
+            .unwrap_or(rest.len());
         let (run, after) = rest.split_at(end);
         tokens += if run == " " { 0 } else { run.len().div_ceil(bytes_max) };
         rest = after;
@@ -109,7 +110,8 @@ fn estimate_text_tokens(text: &str) -> usize {
     tokens
 }
 
-/// Upper bound on the input tokens of a request: one per byte, plus twice the estimate to cover the template.
+/// Returns an upper bound on a request's prompt tokens. Counts one token per byte of text, and adds twice the normal
+/// estimate as a margin for the chat template.
 pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
     let texts = request.messages().map(|it| it.text.len() + it.reasoning.len());
     let calls =

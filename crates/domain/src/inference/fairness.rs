@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use crate::rate::ClientIdentity;
 
-/// Factor by which all clients' past usage decays with each request. After being the node's only user, a client is thus
-/// scheduled behind a new client for at most about twenty requests of similar size.
+/// Factor by which every client's recorded usage is multiplied after each request, so that old usage fades. A
+/// previously heavy user thus ranks behind a new client for at most about twenty requests of similar size.
 const DECAY: f64 = 31.0 / 32.0;
 /// Number of requests after which an inactive client is evicted; its usage has decayed to nothing.
 const EVICT_AFTER_REQUESTS: u64 = 1024;

@@ -16,7 +16,7 @@ const PREEMPTED_MAX: usize = 64;
 pub struct KvAllocationRequest {
     /// Arrival time in any unit; earlier requests have priority. A preempted request keeps this value when it is queued again.
     pub arrival: i128,
-    /// Owner id of the prompt cache: a cached prefix is reused only by requests with an equal salt.
+    /// Key that keeps clients' prompt caches apart: a cached prefix is reused only by requests with the same value.
     pub cache_salt: Option<String>,
     /// Token ids of the prompt, as far as they are known. Used to find a cached prefix.
     pub token_ids: Vec<u32>,
@@ -52,7 +52,8 @@ struct ScheduledSequence {
     generated: usize,
     /// Engine slot in which the sequence runs; `None` while it is queued.
     assignment: Option<SlotAssignment>,
-    /// Preempted or cancelled, and not yet dropped by the engine.
+    /// Whether the sequence was preempted or cancelled but still occupies the KV cache, because the engine has not
+    /// stopped it yet.
     is_stopping: bool,
 }
 

@@ -21,7 +21,8 @@ pub struct ModelMemoryBudget {
 }
 
 impl ModelMemoryBudget {
-    /// Creates a memory description from the RAM and GPU sizes. On Apple silicon the two are marked as unified.
+    /// Creates a memory budget from the RAM and GPU memory sizes. On Apple silicon, GPU memory is treated as part of
+    /// RAM.
     pub fn new(ram_bytes: u64, gpu_bytes: u64) -> Self {
         Self {
             ram_bytes,

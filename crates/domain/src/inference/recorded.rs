@@ -13,7 +13,8 @@ use crate::inference::request::{RawInferenceRequest, RequestLimits};
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use crate::inference::{FinishReason, GenerationResult, InferenceRequest, SamplingParams};
 
-/// Envelope payload fields, besides `prompt_hash`, in which earlier bizra versions recorded unsalted hashes of a request.
+/// Names of the fields in which older nodes store unsalted hashes of a request's parts, in an answer's signed envelope.
+/// Excludes `prompt_hash`, which all versions use.
 const UNSALTED_FIELDS: [&str; 6] =
     ["system_hash", "history_hash", "tools_hash", "format_hash", "suffix_hash", "prefix_hash"];
 
@@ -32,13 +33,14 @@ impl From<&SignedToolCall> for ToolCall {
 }
 
 impl InferenceRequest {
-    /// Hashes `digest`, the digest of a result such as embeddings, with this request's salt, if any, for use in an
-    /// envelope. An unsalted digest would let a reader of the envelope confirm a guess of the model's input.
+    /// Hashes the digest of a result, such as embeddings, with this request's salt, so that readers of the signed
+    /// envelope cannot use it to guess the input. Returns `digest` unchanged if the request has no salt.
     pub fn salted_digest(&self, digest: &str) -> String {
         self.salt.map_or_else(|| digest.to_owned(), |salt| salt.hash(digest))
     }
 
-    /// Returns everything that the model reads, in the form that an envelope hashes.
+    /// Collects the model's input (messages, tools and required output format) into the `Question` whose hash goes into
+    /// the answer's signed envelope.
     pub fn to_question(&self) -> Question {
         let message = |it: ChatMessageRef<'_>| QuestionMessage {
             call_id: it.call_id.map(str::to_owned),
@@ -74,7 +76,8 @@ impl InferenceRequest {
         }
     }
 
-    /// Returns a payload with the fields that describe this request: its hash, kind and parameters.
+    /// Starts the payload of the answer's signed envelope by filling in the fields that describe this request: its
+    /// prompt hash, kind and generation parameters.
     pub fn to_answer_payload(&self) -> AnswerPayload {
         let SamplingParams {
             temperature,
@@ -143,12 +146,13 @@ impl InferenceRequest {
         )
     }
 
-    /// Whether `payload` answers this request's question. A salted payload needs the right [`Self::salt`].
-    pub fn is_answered_by(&self, payload: &AnswerPayload) -> bool {
+    /// Whether the signed answer `payload` was generated for this request, judging by its request kind and prompt hash.
+    /// If that hash is salted, [`Self::salt`] must hold the same salt.
+    pub fn matches_answer_payload(&self, payload: &AnswerPayload) -> bool {
         if payload.form != self.request_kind_for_envelope() {
             return false;
         }
-        if payload.is_salted() {
+        if payload.has_salted_prompt_hash() {
             return self
                 .salt
                 .is_some_and(|salt| self.to_question().salted_hash(salt) == payload.prompt_hash);
@@ -164,7 +168,7 @@ impl InferenceRequest {
     }
 
     /// Rebuilds the request for `question` with the parameters in `payload`, without images. The seed is dropped unless
-    /// the payload [`has_replayable_seed`].
+    /// the payload [`is_reproducible_from_seed`].
     ///
     /// # Errors
     /// A description of the problem, if the question or a parameter is invalid.
@@ -247,7 +251,7 @@ impl InferenceRequest {
                 .collect(),
             seed: settings
                 .seed
-                .filter(|_| has_replayable_seed(payload))
+                .filter(|_| is_reproducible_from_seed(payload))
                 .and_then(|it| it.try_into().ok()),
             stop: settings.stop,
             reasoning_effort: settings.reasoning_effort,
@@ -262,13 +266,16 @@ impl InferenceRequest {
     }
 }
 
-/// Whether the answer in `payload` was sampled with llama.cpp's random number generator, so that its seed can be
-/// replayed. The built-in engine of earlier bizra versions used another generator; its answers have an unsalted prompt
-/// hash or, if another federation member generated them, no explicit sampling parameters.
-pub fn has_replayable_seed(payload: &AnswerPayload) -> bool {
+/// Whether the answer in `payload` can be reproduced from its sampling seed, which requires that it was sampled with
+/// llama.cpp's random number generator.
+///
+/// The built-in engine of older nodes used another generator. Its answers are recognized by an unsalted prompt hash, or
+/// by missing `top_k`, `top_p` or `min_p`.
+pub fn is_reproducible_from_seed(payload: &AnswerPayload) -> bool {
     let GenerationSettings { top_k, top_p, min_p, .. } = payload.parameters;
     let is_llama_cpp = payload.engine.as_deref().is_some_and(|it| it.starts_with("llama.cpp"));
-    is_llama_cpp || payload.is_salted() && top_k.is_some() && top_p.is_some() && min_p.is_some()
+    is_llama_cpp
+        || payload.has_salted_prompt_hash() && top_k.is_some() && top_p.is_some() && min_p.is_some()
 }
 
 impl From<&AnswerPayload> for GenerationResult {
@@ -338,7 +345,7 @@ mod tests {
                 ),
                 Ok(original.clone())
             );
-            assert!(original.is_answered_by(&payload));
+            assert!(original.matches_answer_payload(&payload));
             for other in [
                 InferenceRequest { prompt: "4".into(), ..original.clone() },
                 InferenceRequest { system: None, ..original.clone() },
@@ -347,7 +354,7 @@ mod tests {
                 InferenceRequest { format: None, ..original.clone() },
                 InferenceRequest { form: InferenceRequestKind::Completion, ..original.clone() },
             ] {
-                assert!(!other.is_answered_by(&payload), "{other:?}");
+                assert!(!other.matches_answer_payload(&payload), "{other:?}");
             }
         }
     }
@@ -357,8 +364,8 @@ mod tests {
         let payload = request(Some(Salt([1; 16]))).to_answer_payload();
         assert!(payload.other.is_empty());
         assert!(
-            !request(None).is_answered_by(&payload)
-                && !request(Some(Salt([2; 16]))).is_answered_by(&payload)
+            !request(None).matches_answer_payload(&payload)
+                && !request(Some(Salt([2; 16]))).matches_answer_payload(&payload)
         );
     }
 

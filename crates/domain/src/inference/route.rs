@@ -198,8 +198,8 @@ impl BackendLoad {
     }
 }
 
-/// Routing ignores backend latency for one in this many requests, so that a slow backend is measured again: often
-/// enough to detect a change within minutes, and rarely enough to go unnoticed.
+/// Interval, in requests, at which routing ignores latency once, so that a slow backend gets a request and can show
+/// that it has recovered.
 const EXPLORE_EVERY: usize = 16;
 
 /// Step in a request's routing plan: a backend to try, or a requested tier that has no backend.

@@ -134,8 +134,8 @@ impl<'de> Deserialize<'de> for EncoderOutputVector {
     }
 }
 
-/// The `vectors_hash` of an envelope, before salting: the domain-separated digest of `inference-vectors-v1:` and all values as
-/// little-endian `f32`, in the order of the inputs.
+/// Hashes embeddings or rerank scores for the `vectors_hash` field of a signed envelope; the caller adds the salt. The
+/// hashed bytes are `inference-vectors-v1:`, then all values in order as little-endian `f32`.
 pub fn vectors_digest(vectors: &[EncoderOutputVector]) -> Digest {
     let mut bytes = b"inference-vectors-v1:".to_vec();
     vectors.iter().for_each(|vector| bytes.extend(vector.le_bytes()));

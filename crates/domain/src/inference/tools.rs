@@ -114,7 +114,8 @@ impl ToolCallingOptions {
         texts.collect::<Vec<_>>().join("\n\n")
     }
 
-    /// Unsalted digest of the tool definitions and tool calling options, which earlier bizra versions signed in envelopes.
+    /// Hashes the tool definitions and tool calling options, without a salt. Needed for compatibility with older nodes,
+    /// which put this hash in an answer's signed envelope.
     pub fn digest(&self) -> Digest {
         let tool = |tool: &Tool| {
             json!({
@@ -173,7 +174,7 @@ impl InferenceRequest {
     ///
     /// The tools are described in the system prompt, and the answer must follow the JSON schema of a tool call
     /// ([`ToolCall::parse_constrained_output`]).
-    pub fn forced_call_as_structured_output(&self) -> Option<Self> {
+    pub fn required_tool_call_to_structured_output(&self) -> Option<Self> {
         let tools = self.tools.as_ref().filter(|tools| tools.must_call)?;
         let told = self.system.iter().cloned().chain([tools.tool_call_instructions()]);
         Some(Self {

@@ -11,7 +11,7 @@ use bizra_proof::envelope::format_timestamp;
 
 use super::{
     ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER, StoredApiKey,
-    client_data_owner_id, member_account_name, utc_days_since_epoch,
+    client_storage_id, member_account_name, utc_days_since_epoch,
 };
 use crate::rate::ClientIdentity;
 
@@ -105,7 +105,8 @@ impl ApiKeyDenial {
 struct DailyTokenUsage {
     spent: u64,
     reserved: u64,
-    /// Time at which the rate limit is fully replenished (GCRA, ITU-T I.371), in Unix microseconds.
+    /// Rate limiter state: the time, in Unix microseconds, at which the account may again send a full burst of requests
+    /// (generic cell rate algorithm, ITU-T I.371).
     full_at_us: i64,
 }
 
@@ -142,7 +143,7 @@ impl ApiKeyRegistry {
 
     /// Sets the default limits for federation members that have no API key of their own.
     #[must_use]
-    pub fn with_member_limits(self, limits: ApiKeyLimits) -> Self {
+    pub fn with_default_peer_limits(self, limits: ApiKeyLimits) -> Self {
         Self { member_terms: limits, ..self }
     }
 
@@ -216,7 +217,8 @@ impl ApiKeyRegistry {
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
     }
 
-    /// Whether `client` may read an envelope that belongs to [`owner`](super::AnswerAttribution::owner).
+    /// Whether `client` may read a stored signed answer. [`owner`](super::PrivateAnswerMetadata::owner) is the id of the
+    /// client that the answer was generated for.
     pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
         match (client, owner) {
             (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
@@ -224,7 +226,7 @@ impl ApiKeyRegistry {
             (ClientIdentity::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
             (_, owner) => self
                 .account_of(client)
-                .is_some_and(|it| Some(&*client_data_owner_id(client, &it)) == owner),
+                .is_some_and(|it| Some(&*client_storage_id(client, &it)) == owner),
         }
     }
 

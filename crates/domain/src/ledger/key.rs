@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::member_account_name;
-use crate::gossip::roster::{is_member_id, public_key_from_peer_id};
+use crate::gossip::roster::{is_peer_id_or_node_id, public_key_from_peer_id};
 use crate::name::is_ascii_identifier;
 
 /// Prefix of every API key, which distinguishes a real key from the dummy value that clients send when no key is needed.
@@ -151,7 +151,7 @@ impl StoredApiKey {
                 terms
                     .allowed_members
                     .iter()
-                    .all(|ids| ids.len() <= 64 && ids.iter().all(|it| is_member_id(it))),
+                    .all(|ids| ids.len() <= 64 && ids.iter().all(|it| is_peer_id_or_node_id(it))),
                 "allowed_members",
                 "must be at most 64 peer ids or full node ids",
             ),

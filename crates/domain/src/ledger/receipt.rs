@@ -28,7 +28,7 @@ fn receipt_signing_bytes(
     consumer: PublicKey,
     usage: UsageCounters,
 ) -> Vec<u8> {
-    format!("{provider} {consumer} {}", usage.to_counters().map(|it| it.to_string()).join(" "))
+    format!("{provider} {consumer} {}", usage.to_counter_array().map(|it| it.to_string()).join(" "))
         .into_bytes()
 }
 
@@ -42,8 +42,8 @@ impl UsageReceipt {
         Self { provider, consumer, usage, consumer_signature, provider_signature: None }
     }
 
-    /// Adds the signature of the node that did the work. Returns `None` if the receipt is then invalid, or if any usage
-    /// counter is lower than in `previous_total`, the previous total.
+    /// Signs the usage receipt as the node that served the requests. Returns `None` if the signed receipt is invalid,
+    /// or if any usage counter is lower than in `previous_total`.
     pub fn countersign(mut self, key: &NodeKey, previous_total: UsageCounters) -> Option<Self> {
         let signed = key.sign(
             SignaturePurpose::Usage,
@@ -60,7 +60,7 @@ impl UsageReceipt {
             key.verify(SignaturePurpose::Usage, &statement, &signature).is_ok()
         };
         self.provider != self.consumer
-            && self.usage.to_counters().iter().all(|part| (0..=INTEGER_MAX).contains(part))
+            && self.usage.to_counter_array().iter().all(|part| (0..=INTEGER_MAX).contains(part))
             && holds(self.consumer, self.consumer_signature)
             && self.provider_signature.is_some_and(|signature| holds(self.provider, signature))
     }

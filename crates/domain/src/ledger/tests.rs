@@ -112,7 +112,7 @@ fn no_count_wraps_and_no_short_work_is_rounded_away() {
     let most = UsageCounters::for_request(usize::MAX, usize::MAX, usize::MAX, Duration::MAX);
     assert_eq!(most + most + -most, most);
     assert_eq!(
-        UsageCounters::for_request(1, 9, 0, Duration::from_millis(1)).to_counters(),
+        UsageCounters::for_request(1, 9, 0, Duration::from_millis(1)).to_counter_array(),
         [1, 1, 1, 0, 1]
     );
 }

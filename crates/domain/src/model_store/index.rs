@@ -83,7 +83,8 @@ impl ModelRecord {
         [first].into_iter().chain(self.shards.iter().copied()).chain(self.projector)
     }
 
-    /// Digest of the weights, as envelopes name the model; see [`model_digest`].
+    /// Returns the digest of the model's weight files, which identifies the model in signed answers; see
+    /// [`model_digest`].
     pub fn weights_digest(&self) -> String {
         let shards = self.shards.iter().map(|it| it.sha256.to_hex());
         model_digest(&[self.sha256.to_hex()].into_iter().chain(shards).collect::<Vec<_>>())
@@ -128,7 +129,7 @@ impl ModelRecord {
     }
 }
 
-/// Returns the digest by which envelopes name a model, from the hex SHA-256 of each of its files, as a hub shows them.
+/// Computes the digest that identifies a model in signed answers, from the hex SHA-256 of each of its files.
 ///
 /// For one file it is `sha256:` and that file's hash. For several it is the SHA-256 of their hashes, one per line.
 pub fn model_digest(file_hashes: &[String]) -> String {

@@ -151,9 +151,9 @@ fn action_for_2xx_response(
     }
     let range = head.range.as_deref().and_then(parse_content_range);
     match range {
-        _ if request.from == 0 => {
-            NextDownloadAction::GiveUp(PermanentDownloadError::Range(truncated_content_range(head)))
-        }
+        _ if request.from == 0 => NextDownloadAction::GiveUp(PermanentDownloadError::Range(
+            content_range_for_error_message(head),
+        )),
         Some((_, _, Some(found))) if found != expected => {
             NextDownloadAction::GiveUp(PermanentDownloadError::Size { found, expected })
         }
@@ -166,7 +166,7 @@ fn action_for_2xx_response(
     }
 }
 
-fn truncated_content_range(head: &DownloadResponseHead) -> Option<String> {
+fn content_range_for_error_message(head: &DownloadResponseHead) -> Option<String> {
     head.range.as_ref().map(|range| range.chars().take(64).collect())
 }
 

@@ -16,8 +16,8 @@ use crate::pattern::Pattern;
 pub use crate::pattern::index::search::{SearchHit, VectorSearchParams};
 use crate::pattern::quantise::{HEAD, RowQuantizationParams, quantize_row, simd_padded_dimension};
 
-/// Rows per segment: two megabytes at 384 dimensions, copied in under half a millisecond, yet long enough for
-/// prefetching. Smaller in tests, so that they cross segment boundaries more often.
+/// Number of vectors per segment of the index. A segment (2 MB at 384 dimensions) is small enough to copy quickly on a
+/// write, and large enough to scan efficiently. Smaller in tests, so that they cross segment boundaries.
 const SEGMENT_ROWS: usize = if cfg!(test) { 64 } else { 1024 };
 
 /// Vector index over the patterns of one embedder. Cheap to clone.

@@ -9,7 +9,7 @@ use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
 use crate::pattern::confidence::retention_score;
 use crate::pattern::{
-    Confidence, PatternError, PatternId, PatternObservationId, PatternSubmitterName, PatternTags,
+    Confidence, PatternError, PatternId, PatternSubmissionId, PatternSubmitterName, PatternTags,
 };
 
 /// Minimum number of signed positive feedbacks for proposing a pattern.
@@ -29,7 +29,7 @@ const OVERHEAD_BYTES: u64 = 512;
 
 /// A public key that signed feedback on a pattern, with a summary of that feedback.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FeedbackSigner {
+pub struct PerSignerFeedbackSummary {
     /// Public key of the signer.
     pub key: PublicKey,
     /// Sequence number of the key's last feedback.
@@ -54,7 +54,7 @@ pub struct PatternConsensusAcceptance {
 }
 
 impl PatternConsensusAcceptance {
-    /// `solo` if there was one validator, else `federated`.
+    /// Returns how the pattern was accepted: `solo` if a single validator decided, otherwise `federated`.
     pub fn consensus_mode(&self) -> &'static str {
         if self.validators == 1 { "solo" } else { "federated" }
     }
@@ -91,7 +91,7 @@ pub struct Pattern {
     /// Number of negative feedbacks.
     pub negatives: u64,
     /// Keys that signed feedback.
-    pub signers: Vec<FeedbackSigner>,
+    pub signers: Vec<PerSignerFeedbackSummary>,
     /// Whether the pattern is pinned against eviction.
     pub is_pinned: bool,
     /// The consensus decision that accepted (elevated) the pattern, if any.
@@ -99,7 +99,7 @@ pub struct Pattern {
     /// Id of the pending consensus proposal for this pattern, if any.
     pub proposed: Option<ProposalId>,
     /// Ids of the pattern's recent submissions, one per source, oldest first. Used for deduplication.
-    pub observations: Vec<PatternObservationId>,
+    pub observations: Vec<PatternSubmissionId>,
 }
 
 impl Pattern {
@@ -134,14 +134,14 @@ impl Pattern {
 
     /// Whether the pattern qualifies to be proposed to consensus at `now_ms`, and has not been accepted yet.
     pub fn is_proposable(&self, now_ms: i64) -> bool {
-        self.elevation.is_none() && self.check_proposable(now_ms).is_ok()
+        self.elevation.is_none() && self.check_eligible_for_proposal(now_ms).is_ok()
     }
 
     /// Checks that confidence and signed feedback qualify the pattern for a proposal at `now_ms`.
     ///
     /// # Errors
     /// [`PatternError::NoCandidate`] with the current values.
-    pub fn check_proposable(&self, now_ms: i64) -> Result<(), PatternError> {
+    pub fn check_eligible_for_proposal(&self, now_ms: i64) -> Result<(), PatternError> {
         let confidence = self.confidence_at(now_ms);
         let (positives, signers) = self.signed_upvote_and_signer_counts();
         let is_candidate = confidence >= Confidence::ELEVATION
@@ -211,8 +211,9 @@ struct StoredPattern {
 impl From<&Pattern> for StoredPattern {
     fn from(it: &Pattern) -> Self {
         let EmbedderId { name, version, dimension } = &*it.embedder;
-        let signer =
-            |it: &FeedbackSigner| (*it.key.as_bytes(), it.last, it.is_last_positive, it.positives);
+        let signer = |it: &PerSignerFeedbackSummary| {
+            (*it.key.as_bytes(), it.last, it.is_last_positive, it.positives)
+        };
         let elevation =
             |it: &PatternConsensusAcceptance| (it.proposal.0, it.height, it.validators, it.at_ms);
         Self {
@@ -248,7 +249,7 @@ impl TryFrom<StoredPattern> for Pattern {
         let dimension = usize::try_from(dimension).map_err(|error| error.to_string())?;
         let signer = |(key, last, is_last_positive, positives): ([u8; 32], u64, bool, u64)| {
             let key = PublicKey::from_bytes(&key).map_err(|error| error.to_string())?;
-            Ok::<_, String>(FeedbackSigner { key, last, is_last_positive, positives })
+            Ok::<_, String>(PerSignerFeedbackSummary { key, last, is_last_positive, positives })
         };
         Ok(Self {
             id: PatternId(kept.id),
@@ -275,7 +276,7 @@ impl TryFrom<StoredPattern> for Pattern {
                 }
             }),
             proposed: kept.proposed.map(ProposalId),
-            observations: kept.observations.into_iter().map(PatternObservationId).collect(),
+            observations: kept.observations.into_iter().map(PatternSubmissionId).collect(),
         })
     }
 }

@@ -20,9 +20,8 @@ use crate::pattern::index::VectorIndex;
 use crate::pattern::record::{self, OBSERVATIONS_MAX, SIGNERS_MAX};
 use crate::pattern::view::{NearDuplicate, PatternCountAndSize, PatternTableSnapshot};
 use crate::pattern::{
-    Confidence, FeedbackSigner, Pattern, PatternConsensusAcceptance, PatternDraft,
-    PatternEmbedding, PatternError, PatternId, PatternLimits, PatternObservationId,
-    PatternSubmitterName,
+    Confidence, Pattern, PatternConsensusAcceptance, PatternDraft, PatternEmbedding, PatternError,
+    PatternId, PatternLimits, PatternSubmissionId, PatternSubmitterName, PerSignerFeedbackSummary,
 };
 
 /// Maximum number of distinct embedding models among the stored patterns: the node's current one, plus a few that it used
@@ -57,7 +56,7 @@ pub enum PatternSubmitOutcome {
     New,
     /// The same source has already submitted this pattern; nothing changed.
     Known,
-    /// The pattern was already known from another source; this report counts as further evidence.
+    /// The same pattern was already submitted by another client or agent, so only its count of sources was increased.
     Merged,
 }
 
@@ -134,7 +133,7 @@ impl PatternTable {
         let index = self.find_or_create_index(&pattern.embedder)?;
         // Intern the values that many patterns share.
         pattern.embedder = Arc::clone(&self.view.indexes[index].0);
-        pattern.source = self.intern_source(&pattern.source);
+        pattern.source = self.intern_submitter_name(&pattern.source);
         self.last = self.last.max(pattern.number);
         self.insert_row(index, Arc::new(pattern), unit_vector)
     }
@@ -177,14 +176,14 @@ impl PatternTable {
         now_ms: i64,
     ) -> Result<PatternInsertReport, PatternError> {
         let position = draft.embedding.as_ref().ok_or(PatternError::TextOrEmbedding)?;
-        let (id, observation) = draft.pattern_and_observation_ids(position.embedder())?;
+        let (id, observation) = draft.pattern_and_submission_ids(position.embedder())?;
         let mut similar = self.view.find_near_duplicates(position, id);
         let (pattern, learning, evicted) = match self.pattern(id) {
             Ok(same) if same.observations.contains(&observation) => {
                 (Arc::clone(same), PatternSubmitOutcome::Known, Vec::new())
             }
             Ok(_) => (
-                self.add_supporting_observation(id, observation, now_ms)?,
+                self.record_submission_from_new_source(id, observation, now_ms)?,
                 PatternSubmitOutcome::Merged,
                 Vec::new(),
             ),
@@ -198,10 +197,10 @@ impl PatternTable {
         Ok(PatternInsertReport { pattern, learning, similar, evicted })
     }
 
-    fn add_supporting_observation(
+    fn record_submission_from_new_source(
         &mut self,
         id: PatternId,
-        observation: PatternObservationId,
+        observation: PatternSubmissionId,
         now_ms: i64,
     ) -> Result<Arc<Pattern>, PatternError> {
         self.update_pattern(id, |pattern| {
@@ -219,7 +218,7 @@ impl PatternTable {
         draft: &PatternDraft,
         embedding: &PatternEmbedding,
         id: PatternId,
-        observation: PatternObservationId,
+        observation: PatternSubmissionId,
         now_ms: i64,
     ) -> Result<(Arc<Pattern>, Vec<PatternId>), PatternError> {
         let index = self.find_or_create_index(embedding.embedder())?;
@@ -233,7 +232,7 @@ impl PatternTable {
             number: self.last + 1,
             embedder: Arc::clone(&self.view.indexes[index].0),
             tags: draft.tags.clone(),
-            source: self.intern_source(&draft.source),
+            source: self.intern_submitter_name(&draft.source),
             // `PatternDraft::new` limits the length, so this cannot saturate.
             content_bytes: u32::try_from(draft.content.len()).unwrap_or(u32::MAX),
             learned_at_ms: now_ms,
@@ -300,7 +299,7 @@ impl PatternTable {
                     known.positives = known.positives.saturating_add(rise);
                 }
                 None => {
-                    pattern.signers.push(FeedbackSigner {
+                    pattern.signers.push(PerSignerFeedbackSummary {
                         key,
                         last,
                         is_last_positive,
@@ -346,7 +345,7 @@ impl PatternTable {
         if pattern.proposed == Some(proposal) || pattern.elevation.is_some() {
             return Ok(Arc::clone(pattern));
         }
-        pattern.check_proposable(now_ms)?;
+        pattern.check_eligible_for_proposal(now_ms)?;
         if self.proposed.len() >= WAITING_MAX && pattern.proposed.is_none() {
             return Err(PatternError::Waiting { max: WAITING_MAX });
         }
@@ -414,7 +413,7 @@ impl PatternTable {
     }
 
     /// Interns a source name, so that its patterns share one allocation.
-    fn intern_source(&self, source: &PatternSubmitterName) -> PatternSubmitterName {
+    fn intern_submitter_name(&self, source: &PatternSubmitterName) -> PatternSubmitterName {
         self.sources.get_key_value(source).map_or(source, |(known, _)| known).clone()
     }
 

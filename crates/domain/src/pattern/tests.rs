@@ -35,7 +35,12 @@ pub(crate) fn full() -> Pattern {
         confidence: Confidence::from_millionths(950_001),
         positives: 9,
         negatives: 1,
-        signers: vec![FeedbackSigner { key, last: 5, is_last_positive: true, positives: 4 }],
+        signers: vec![PerSignerFeedbackSummary {
+            key,
+            last: 5,
+            is_last_positive: true,
+            positives: 4,
+        }],
         is_pinned: true,
         elevation: Some(PatternConsensusAcceptance {
             proposal: ProposalId([9; 32]),
@@ -44,14 +49,14 @@ pub(crate) fn full() -> Pattern {
             at_ms: 1_767_225_600_125,
         }),
         proposed: Some(ProposalId([8; 32])),
-        observations: vec![PatternObservationId([2; 16]), PatternObservationId([3; 16])],
+        observations: vec![PatternSubmissionId([2; 16]), PatternSubmissionId([3; 16])],
     }
 }
 
 #[test]
 fn an_id_is_of_what_is_said_with_its_tags_and_embedder_and_not_of_who_says_it() {
     let id = |lesson: &PatternDraft, embedder: &EmbedderId| {
-        lesson.pattern_and_observation_ids(embedder).unwrap()
+        lesson.pattern_and_submission_ids(embedder).unwrap()
     };
     let first = lesson("a", &["x", "y"], "one", &[1.0, 0.0]);
     let same = id(&first, &embedder(2));
@@ -144,7 +149,7 @@ fn what_is_kept_is_read_back_and_what_is_damaged_is_not() {
 fn a_candidate_is_sure_and_spoken_for_nine_times_by_three_keys() {
     let signers = |positives: &[u64]| {
         let key = |at| *NodeKey::from_secret(&[at; 32]).public_key();
-        let signer = |(at, &positives)| FeedbackSigner {
+        let signer = |(at, &positives)| PerSignerFeedbackSummary {
             key: key(u8::try_from(at).unwrap() + 1),
             last: 1,
             is_last_positive: true,
@@ -156,7 +161,7 @@ fn a_candidate_is_sure_and_spoken_for_nine_times_by_three_keys() {
     let check = |confidence: u32, positives: &[u64]| {
         let confidence = Confidence::from_millionths(confidence);
         let pattern = Pattern { confidence, signers: signers(positives), ..new.clone() };
-        pattern.check_proposable(0).is_ok()
+        pattern.check_eligible_for_proposal(0).is_ok()
     };
     assert!(check(950_000, &[3, 3, 3]) && check(1_000_000, &[7, 1, 1, 0]));
     assert!(!check(949_999, &[3, 3, 3]), "not sure enough");
@@ -166,7 +171,7 @@ fn a_candidate_is_sure_and_spoken_for_nine_times_by_three_keys() {
     // Decay takes the confidence below the threshold.
     let confidence = Confidence::from_millionths(950_000);
     let pattern = Pattern { confidence, signers: signers(&[3, 3, 3]), ..new.clone() };
-    assert!(pattern.check_proposable(86_400_000).is_err());
+    assert!(pattern.check_eligible_for_proposal(86_400_000).is_err());
 }
 
 proptest! {

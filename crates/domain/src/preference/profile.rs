@@ -29,8 +29,8 @@ pub const ACTIVE_CONFIDENCE_MIN: f64 = 0.7;
 /// Confidence margin by which a preference value must exceed the active one to replace it.
 pub const LEAD: f64 = 0.1;
 
-/// Maximum number of candidate values per preference setting; the least confident is evicted. With more than a few,
-/// none is close to becoming active.
+/// Maximum number of values tracked for one preference setting. Beyond it, the value with the lowest confidence is
+/// evicted.
 pub const VALUES_MAX: usize = 8;
 
 /// Version of the storage format.
@@ -133,7 +133,7 @@ pub enum PreferenceLimitError {
 
 /// Selection of a user's preferences to delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ForgetScope {
+pub enum PreferencesToDelete {
     /// All preferences of the user.
     All,
     /// All values of this preference category.
@@ -142,7 +142,7 @@ pub enum ForgetScope {
     Slot(PreferenceSetting),
 }
 
-impl ForgetScope {
+impl PreferencesToDelete {
     fn includes_setting(&self, setting: &PreferenceSetting) -> bool {
         match self {
             Self::All => true,
@@ -183,7 +183,7 @@ impl PreferenceProfile {
     }
 
     /// Deletes the preference values in `selection`, and returns how many were deleted.
-    pub fn forget(&mut self, selection: &ForgetScope) -> usize {
+    pub fn forget(&mut self, selection: &PreferencesToDelete) -> usize {
         let before = self.len();
         self.slots.retain(|slot, _| !selection.includes_setting(slot));
         before - self.len()

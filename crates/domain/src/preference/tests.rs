@@ -316,15 +316,15 @@ fn only_so_many_notes_are_kept() {
     assert!(profile.record_choice(&note("a", "x2").unwrap(), 0, 2).is_ok());
     assert!(profile.record_choice(&choice(PreferenceKind::Style, "formal"), 0, 0).is_ok());
     assert_eq!(
-        profile.forget(&ForgetScope::Slot(
+        profile.forget(&PreferencesToDelete::Slot(
             PreferenceSetting::parse(PreferenceKind::Custom, Some("a")).unwrap()
         )),
         2
     );
     assert!(profile.record_choice(&note("d", "x1").unwrap(), 0, 2).is_ok());
-    assert_eq!(profile.forget(&ForgetScope::Kind(PreferenceKind::Custom)), 2);
-    assert_eq!(profile.forget(&ForgetScope::Kind(PreferenceKind::Custom)), 0);
-    assert_eq!(profile.forget(&ForgetScope::All), 1);
+    assert_eq!(profile.forget(&PreferencesToDelete::Kind(PreferenceKind::Custom)), 2);
+    assert_eq!(profile.forget(&PreferencesToDelete::Kind(PreferenceKind::Custom)), 0);
+    assert_eq!(profile.forget(&PreferencesToDelete::All), 1);
     assert!(profile.is_empty());
 }
 

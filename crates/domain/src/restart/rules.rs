@@ -102,7 +102,7 @@ impl RestartBudget {
         Self { intensity, spent: VecDeque::new() }
     }
 
-    /// Spends one restart at `now`; false when none is left.
+    /// Records a restart at `now` if the limit for the sliding window allows another; otherwise returns `false`.
     pub(super) fn try_spend(&mut self, now: Duration) -> bool {
         let window = self.intensity.window;
         while self.spent.front().is_some_and(|at| now.saturating_sub(*at) >= window) {

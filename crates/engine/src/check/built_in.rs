@@ -1,20 +1,19 @@
 //! The built-in engine as a checker, which reads a batch of tokens per forward pass.
 
 use bizra_domain::inference::check::{
-    ClaimedAnswer, ModelCheckEvidence, top_logits_needed_for_check,
+    ClaimedAnswer, ModelCheckEvidence, top_logit_count_for_model_check,
 };
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use futures_util::FutureExt;
 
-use super::{
-    AnswerTextWithMarkup, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer,
-};
+use super::{RawAnswerText, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer};
 use crate::generate::{GenerateLimits, backend_failed_error, bad_request_error, map_forward_error};
 use crate::model::EdgeModel;
 use crate::sampler::{Candidate, Sampler};
 use crate::session::{ForwardPassError, InferenceSession};
 
-/// Extra KV cache, in tokens, for a tokenization that is longer than the canonical one.
+/// Extra KV cache capacity, in tokens, in case the checked answer was generated with more tokens than the tokenizer
+/// splits its text into.
 const SPARE_TOKENS: usize = 64;
 
 struct BuiltInTeacherForcing<'m> {
@@ -83,8 +82,9 @@ impl TeacherForcing for BuiltInTeacherForcing<'_> {
     }
 }
 
-/// Checks whether `model` generated `answer`, which has no separate reasoning, and no tool call unless it was forced.
-/// Blocks for about as long as a prefill of prompt and answer.
+/// Tests statistically whether `model` generated `answer`, by comparing its tokens with the model's logits. The answer
+/// must have no separate reasoning, and no tool call other than one that the request forced. Blocks for about as long
+/// as a prefill of prompt and answer.
 ///
 /// # Errors
 /// [`BackendError::Rejected`] if the chat template rejects the conversation, [`BackendError::TooLong`] if prompt and
@@ -97,13 +97,13 @@ pub fn check_model_generated_answer(
     limits: GenerateLimits,
     should_stop: &dyn Fn() -> bool,
 ) -> Result<ModelCheckEvidence, BackendError> {
-    let forced = request.forced_call_as_structured_output();
+    let forced = request.required_tool_call_to_structured_output();
     let prompt =
         model.prompt_tokens(forced.as_ref().unwrap_or(request)).map_err(bad_request_error)?;
     if prompt.is_empty() {
         return Err(bad_request_error("the prompt is empty after tokenization"));
     }
-    let raw = AnswerTextWithMarkup::from_text(request, answer);
+    let raw = RawAnswerText::from_text(request, answer);
     let answer_tokens: usize = raw.pieces.iter().map(|it| model.encode(it).len()).sum();
     let context = model.properties().context_length.min(limits.context_tokens_max);
     let (prompt_tokens, tokens) = (prompt.len(), prompt.len() + answer_tokens);
@@ -118,7 +118,7 @@ pub fn check_model_generated_answer(
         cached: Vec::new(),
         prompt,
         sampler: Sampler::new(&request.sampling, 0),
-        candidate_count: top_logits_needed_for_check(&request.sampling)
+        candidate_count: top_logit_count_for_model_check(&request.sampling)
             .ok_or_else(|| bad_request_error("the sampler has too many candidates"))?,
         batch_tokens: limits.prefill_chunk_tokens,
         should_stop,

@@ -20,23 +20,26 @@ use crate::sampler::{
     Candidate, LlamaCppUniformRng, apply_top_k_top_p_min_p, by_logit_descending, cumulative_weights,
 };
 
-/// Low and high standard deviation of the logit noise that floating-point rounding may cause. For a 135M-parameter model,
-/// the noise between llama.cpp builds lies within this range.
+/// Standard deviations (low and high) of the Gaussian noise that is added to logits to simulate rounding differences
+/// between engines. The range covers llama.cpp builds running a 135M-parameter model.
 const ROUNDING_NOISE: [f32; 2] = [0.06, 0.2];
 
-/// Standard deviations of the logit noise that simulate substituted model weights, such as a cheaper quantization.
+/// Standard deviations of the Gaussian noise that is added to logits to simulate an answer from different weights than
+/// claimed, such as a cheaper quantization.
 const SUBSTITUTE_NOISE: [f32; 2] = [0.45, 1.0];
 
-/// Offset above and below the claimed sampling temperature, for the hypotheses that another temperature was used.
+/// Amount added to and subtracted from the claimed sampling temperature, to test whether the answer was generated at a
+/// different temperature.
 const TEMPERATURE_ERROR: f64 = 0.3;
 
-/// Simulated runs of the sampler per token and noise level.
+/// Number of Monte Carlo runs of the sampler for each token of the checked answer, at each level of logit noise.
 const RUNS: usize = 48;
 
 /// Assumed probability that an answer's token is an outlier: one that no simulated run of the sampler explains.
 const OUTLIER_RATE: f64 = 0.01;
 
-/// Assumed share of outlier tokens at the highest logit noise level; high enough for that level to cover an unrelated model.
+/// Assumed share of an answer's tokens that the sampler simulation cannot reproduce if an unrelated model generated the
+/// answer. Replaces `OUTLIER_RATE` at the highest level of logit noise.
 const UNRELATED_OUTLIER_RATE: f64 = 0.3;
 
 /// Probability per token that the engine that generated the answer drew one random number more or less than expected.
@@ -45,27 +48,30 @@ const SLIP_RATE: f64 = 0.002;
 /// Probability per token that the generating engine restarted its seeded RNG, as it does when an answer is resumed.
 const RESTART_RATE: f64 = 0.0002;
 
-/// Probability below which the forward algorithm prunes a possible position in the seeded RNG stream.
+/// Pruning threshold of the forward algorithm, which tracks how many random numbers the generating engine has used:
+/// less probable counts are dropped.
 const STATE_PROBABILITY_MIN: f64 = 1e-6;
 
 /// Distance below the top logit beyond which tokens are left out of the sampler simulation. Each such token has a
 /// probability under 0.1 %.
 const TAIL_GAP: f32 = 7.0;
 
-/// Logit tolerance: a token that top-k, top-p or min-p still excludes after this increase cannot have been sampled.
+/// Tolerance for rounding errors in logits. A token counts as impossible only if top-k, top-p or min-p filters it out
+/// even after its logit is raised by this amount.
 pub(super) const GAP_MAX: f32 = 1.5;
 
-/// One token of an answer, with the model's prediction at its position.
+/// One token of the checked answer, with the tokens that the model rated most likely at that position.
 #[derive(Clone, Debug)]
 pub(super) struct TokenWithCandidates {
     pub(super) token: u32,
-    /// The likeliest tokens, the likeliest first.
+    /// The model's most likely tokens at this position, by descending logit.
     pub(super) candidates: Vec<Candidate>,
-    /// Whether a grammar may have overruled the sampler here. Such a token is no evidence.
+    /// Whether a structured output grammar may have forced this token. If so, it is excluded from the likelihood test.
     pub(super) is_constrained: bool,
 }
 
-/// Whether the sampler could have selected `token` from `candidates`, allowing for rounding.
+/// Whether `token` passes the top-k, top-p and min-p filters among `candidates`, with a tolerance for rounding errors
+/// in its logit.
 pub(super) fn could_sample_token(
     token: u32,
     candidates: &[Candidate],
@@ -94,14 +100,16 @@ struct RngStreamPosition {
     used: usize,
 }
 
-/// A hypothesis about how an answer was generated, with the log likelihood of the answer's tokens so far.
+/// One hypothesis of the likelihood ratio test, such as "generated as claimed" or "generated with other weights", with
+/// the log likelihood of the answer's tokens so far.
 #[derive(Clone)]
 struct GenerationHypothesis {
     /// Assumed deviation from the claimed weights, seed or temperature; `None` if the answer was generated as claimed.
     discrepancy: Option<GenerationDiscrepancy>,
     noise: f32,
     temperature: f64,
-    /// Probability of each position in the seeded RNG stream; empty if this hypothesis does not use the seed.
+    /// Probability distribution over how many seeded random numbers the generating engine has used so far. Empty if
+    /// this hypothesis ignores the seed.
     states: Vec<(RngStreamPosition, f64)>,
     log_likelihood: f64,
 }
@@ -130,15 +138,17 @@ impl GenerationHypothesis {
         });
     }
 
-    /// Advances the possible RNG positions past a token for which a grammar may have forced a second random draw.
-    fn advance_past_constrained_token(&mut self) {
+    /// Updates the estimate of how many random numbers were used, for a token sampled under a grammar. Such a token may
+    /// take a second random number, and leaves the log likelihood unchanged.
+    fn advance_rng_past_grammar_token(&mut self) {
         self.forward_algorithm_step(|state| {
             if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] }
         });
     }
 
-    /// Advances every possible RNG position (state) by one token, and returns that token's log likelihood. `likelihoods`
-    /// gives the token's probability in a state, split by whether it took 0, 1 or 2 random numbers.
+    /// Runs one step of the hidden Markov model forward algorithm, whose hidden state is the position in the RNG
+    /// stream, and returns the current token's log likelihood. `likelihoods` gives, for a state, the probability of
+    /// sampling that token with 0, 1 and 2 random numbers.
     fn forward_algorithm_step(
         &mut self,
         likelihoods: impl Fn(RngStreamPosition) -> [f64; 3],
@@ -163,7 +173,8 @@ impl GenerationHypothesis {
     }
 }
 
-/// Standard normal numbers, fixed so that a check always gives the same result (Box and Muller, 1958).
+/// Fixed table of standard normal samples (Box-Muller transform), used as logit noise so that checking an answer is
+/// deterministic.
 static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
     let mut draws = LlamaCppUniformRng::new(0);
     let mut normal = || {
@@ -210,14 +221,14 @@ fn token_cdf_interval(
     }
 }
 
-/// Probability of `token` if no simulated sampler run explains it: its softmax over `candidates`, without top-k, top-p or
-/// min-p.
+/// Returns the fallback probability for a token that the sampler simulation does not reproduce: its plain softmax
+/// probability among `candidates`, at least 1e-6.
 fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
     let Range { start, end } = token_cdf_interval(token, candidates, 1.0).selecting;
     (end - start).max(1e-6)
 }
 
-fn initial_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypothesis> {
+fn build_generation_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypothesis> {
     let temperature = sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
     let is_seeded = sampling.seed.is_some() && temperature > 0.0;
     let new = |discrepancy, noise, temperature| {
@@ -247,45 +258,51 @@ fn initial_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypothesis> {
     all
 }
 
-/// Returns the random numbers that an answer of up to `tokens` tokens can use.
-fn seeded_draws(sampling: &SamplingParams, tokens: usize) -> Vec<f64> {
+/// Regenerates the sampler's uniform random numbers from the seed in `sampling`: enough for an answer of `tokens`
+/// tokens, at up to two per token.
+fn random_numbers_from_seed(sampling: &SamplingParams, tokens: usize) -> Vec<f64> {
     let mut seeded = LlamaCppUniformRng::new(sampling.seed.unwrap_or_default());
     (0..=2 * tokens).map(|_| seeded.draw()).collect()
 }
 
-/// Returns the candidates that are likely enough to be simulated.
-fn without_tail<'c>(candidates: &'c [Candidate], sampling: &SamplingParams) -> &'c [Candidate] {
+/// Returns the leading `candidates` whose logit is within `TAIL_GAP` of the best (more at temperatures above 1). The
+/// others are too unlikely to be worth simulating.
+fn drop_unlikely_candidates<'c>(
+    candidates: &'c [Candidate],
+    sampling: &SamplingParams,
+) -> &'c [Candidate] {
     let tail_gap = TAIL_GAP * sampling.temperature.unwrap_or_default().max(1.0) as f32;
     let least = candidates.first().map_or(0.0, |top| top.logit - tail_gap);
     &candidates[..candidates.partition_point(|it| it.logit >= least)]
 }
 
-/// Simulation of the sampler with the claimed seed and parameters. Chooses between tokens that fit an answer's text
-/// equally well, while its tokens are recovered from that text.
-pub(super) struct HonestSamplerReplay<'s> {
+/// Scores token sequences by how likely the sampler is to produce them with the claimed seed and parameters. Used to
+/// choose between several tokenizations of the same answer text.
+pub(super) struct SeededSamplerSimulation<'s> {
     sampling: &'s SamplingParams,
     draws: Vec<f64>,
     initial: GenerationHypothesis,
-    /// The tokens replayed so far, each with the state after it.
+    /// Cache of the tokens scored so far, each with the simulation state after it.
     steps: Vec<(u32, GenerationHypothesis)>,
 }
 
-impl<'s> HonestSamplerReplay<'s> {
-    /// Starts simulating the sampler for up to `tokens_max` tokens. `None` if neither a seed nor greedy decoding
-    /// determines them.
+impl<'s> SeededSamplerSimulation<'s> {
+    /// Creates a sampler simulation for an answer of up to `tokens_max` tokens. Returns `None` if sampling is not
+    /// reproducible: there is no seed and the temperature is not 0.
     pub(super) fn new(sampling: &'s SamplingParams, tokens_max: usize) -> Option<Self> {
-        let initial =
-            initial_hypotheses(sampling).into_iter().rfind(|it| it.discrepancy.is_none())?;
+        let initial = build_generation_hypotheses(sampling)
+            .into_iter()
+            .rfind(|it| it.discrepancy.is_none())?;
         (sampling.seed.is_some() || sampling.temperature == Some(0.0)).then(|| Self {
             sampling,
-            draws: seeded_draws(sampling, tokens_max),
+            draws: random_numbers_from_seed(sampling, tokens_max),
             initial,
             steps: Vec::new(),
         })
     }
 
-    /// Returns the log likelihood of `tokens`, each given with the candidates at its position. Reuses the work for the
-    /// prefix that they share with the previous call's.
+    /// Returns the log likelihood that the sampler produces `tokens`, each paired with the model's candidates at its
+    /// position. A prefix shared with the previous call is read from a cache.
     pub(super) fn log_likelihood<'c>(
         &mut self,
         tokens: impl Iterator<Item = (u32, &'c [Candidate])>,
@@ -297,7 +314,7 @@ impl<'s> HonestSamplerReplay<'s> {
                 let mut state = self.steps.last().map_or(&self.initial, |step| &step.1).clone();
                 let mut normals = NORMALS.iter().copied().cycle();
                 let runs = simulate_noisy_candidate_sets(
-                    without_tail(candidates, self.sampling),
+                    drop_unlikely_candidates(candidates, self.sampling),
                     state.noise,
                     self.sampling,
                     &mut normals,
@@ -319,23 +336,23 @@ impl<'s> HonestSamplerReplay<'s> {
     }
 }
 
-/// Returns the natural log of how much likelier `tokens` are if generation deviated from the claimed model, seed or
-/// temperature than if it did not, and the discrepancy that explains them best. Without a seed in `sampling`, only the
-/// tokens' probabilities are used.
+/// Tests whether an answer's `tokens` were generated with the claimed model, seed and temperature. Returns the log
+/// likelihood ratio `ln(P(not as claimed) / P(as claimed))` and the most likely deviation. Without a seed in
+/// `sampling`, only the tokens' probabilities are used.
 pub(super) fn log_likelihood_ratio(
     tokens: &[TokenWithCandidates],
     sampling: &SamplingParams,
 ) -> (f64, GenerationDiscrepancy) {
-    let draws = seeded_draws(sampling, tokens.len());
+    let draws = random_numbers_from_seed(sampling, tokens.len());
     let mut normals = NORMALS.iter().copied().cycle();
-    let mut hypotheses = initial_hypotheses(sampling);
+    let mut hypotheses = build_generation_hypotheses(sampling);
     for scored in tokens {
         if scored.is_constrained {
-            hypotheses.iter_mut().for_each(GenerationHypothesis::advance_past_constrained_token);
+            hypotheses.iter_mut().for_each(GenerationHypothesis::advance_rng_past_grammar_token);
             continue;
         }
         let outlier = outlier_probability(scored.token, &scored.candidates);
-        let near = without_tail(&scored.candidates, sampling);
+        let near = drop_unlikely_candidates(&scored.candidates, sampling);
         for group in hypotheses.chunk_by_mut(|a, b| a.noise == b.noise) {
             let runs = simulate_noisy_candidate_sets(near, group[0].noise, sampling, &mut normals);
             for hypothesis in group {

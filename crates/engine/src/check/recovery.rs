@@ -8,53 +8,59 @@ use std::collections::BTreeSet;
 
 use bizra_domain::inference::{MIN_P_DEFAULT, SamplingParams};
 
-use super::likelihood::{GAP_MAX, HonestSamplerReplay, could_sample_token};
+use super::likelihood::{GAP_MAX, SeededSamplerSimulation, could_sample_token};
 use super::{
-    AnswerEndKind, AnswerTextWithMarkup, TeacherForcing, TokenPiece, TopTokenLogits, to_candidate,
+    AnswerEndKind, RawAnswerText, TeacherForcing, TokenPiece, TopTokenLogits, to_candidate,
 };
 use crate::sampler::Candidate;
 
-/// Text that is tokenized before a continuation and then dropped, so that a SentencePiece tokenizer does not add a space
-/// to the continuation. No token spans it.
+/// Dummy prefix for tokenizing text from the middle of an answer; its tokens are then dropped. Keeps a SentencePiece
+/// tokenizer from adding a leading space to that text, and never merges with it.
 pub const SENTINEL: &str = "\u{1}";
 
-/// Answer tokens per forward pass. A wrongly guessed token wastes the rest of its batch.
+/// Number of answer tokens fed to the model per forward pass. If one of them must be retokenized, the logits computed
+/// after it are discarded.
 const BATCH_TOKENS: usize = 128;
 
 /// Tokens per forward pass while searching for an alternative tokenization, where most guessed tokens are wrong.
 const SEARCH_BATCH_TOKENS: usize = 3;
 
-/// Number of preceding tokens that may be retokenized when the model cannot have sampled a token.
+/// Maximum number of earlier tokens that the search for another tokenization may change, after reaching a token that
+/// the model cannot have sampled.
 const BACKTRACK_TOKENS: usize = 3;
 
 /// Maximum number of alternative tokenizations tried for one token that the model cannot have sampled.
 const GUESSES_MAX: usize = 24;
 
-/// Number of failed searches for an alternative tokenization after which no more are tried: the answer is from another model.
+/// Maximum number of failed searches for an alternative tokenization per answer. After that many, the answer is
+/// probably from another model, and searching stops.
 const FAILED_SEARCHES_MAX: usize = 4;
 
-/// Log-likelihood ratio by which another possible token must be favored to replace the canonical one: 4 to 1.
+/// Minimum log likelihood ratio (about 4 to 1) by which an alternative token must beat the tokenizer's default token to
+/// replace it.
 const REPLACEMENT_LOG_RATIO: f64 = 1.4;
 
-/// A token recovered from an answer's text, with the model's top candidate tokens at its position.
+/// A token that the answer is inferred to have been generated with, and the model's most likely tokens at its position.
 #[derive(Clone, Debug)]
-pub(super) struct RecoveredToken {
+pub(super) struct InferredAnswerToken {
     pub(super) piece: TokenPiece,
     pub(super) candidates: Vec<Candidate>,
-    /// The candidates that the sampler may have been able to select.
+    /// Candidate tokens whose logit is high enough to pass the min-p filter, allowing for rounding errors.
     pub(super) plausible: Vec<TokenPiece>,
 }
 
-/// A guess at the answer's tokens.
+/// Tentative split of an answer's text into tokens: a prefix that the model has already evaluated, and guesses for the
+/// rest.
 #[derive(Clone, Default)]
 struct CandidateTokenization {
     /// Leading tokens of the answer, for which the model's logits have been computed.
-    read: Vec<RecoveredToken>,
+    read: Vec<InferredAnswerToken>,
     /// Length of the text that the tokens in `read` cover, in bytes.
     offset: usize,
-    /// Guessed tokens that follow `read`, in reverse order.
+    /// Guessed tokens for the rest of the answer, not yet checked against the model. Stored in reverse order, as a
+    /// stack.
     ahead: Vec<TokenPiece>,
-    /// Top logits already computed for the positions that follow `read`, in reverse order.
+    /// Cached top logits for the next positions of the answer. Stored in reverse order, as a stack.
     predicted: Vec<TopTokenLogits>,
 }
 
@@ -64,15 +70,15 @@ struct RetokenizationSearch {
     kept: usize,
     /// The original tokenization after the first `kept` tokens, which is restored if no alternative is found.
     original: CandidateTokenization,
-    /// Byte offset in the answer's text; retokenization succeeds once tokens that the model could have sampled reach it.
+    /// Byte offset in the answer's text that an alternative tokenization must reach for the search to succeed.
     goal: usize,
     /// Byte offsets and ids of the tokens tried.
     tried: BTreeSet<(usize, u32)>,
 }
 
-/// Returns the tokenizer's own tokens for `text`, up to the first whose bytes do not match it. Empty if `text` starts
-/// inside a character.
-async fn canonical_tokens<M: TeacherForcing>(
+/// Tokenizes `text`, a part of an answer, with the model's tokenizer. Stops before the first token whose bytes differ
+/// from the text. Returns no tokens if `text` is not valid UTF-8.
+async fn tokenize_answer_fragment<M: TeacherForcing>(
     model: &mut M,
     text: &[u8],
 ) -> Result<Vec<TokenPiece>, M::Error> {
@@ -85,11 +91,11 @@ async fn canonical_tokens<M: TeacherForcing>(
         .collect())
 }
 
-fn to_recovered_token(
+fn attach_candidates_to_token(
     piece: TokenPiece,
     prediction: TopTokenLogits,
     sampling: &SamplingParams,
-) -> RecoveredToken {
+) -> InferredAnswerToken {
     let min_p = if sampling.temperature == Some(0.0) {
         1.0
     } else {
@@ -98,11 +104,12 @@ fn to_recovered_token(
     let least = prediction.first().map_or(0.0, |top| top.1) + (min_p as f32).ln() - GAP_MAX;
     let candidates = prediction.iter().map(to_candidate).collect();
     let plausible = prediction.into_iter().take_while(|it| it.1 >= least).map(|it| it.0).collect();
-    RecoveredToken { piece, candidates, plausible }
+    InferredAnswerToken { piece, candidates, plausible }
 }
 
 impl CandidateTokenization {
-    /// Returns the model's top logits for the position that follows the tokens in `read`.
+    /// Returns the model's top logits for the next position of the answer. If none are cached, runs the model on up to
+    /// `batch_tokens` further guessed tokens.
     async fn predict_next_token<M: TeacherForcing>(
         &mut self,
         model: &mut M,
@@ -118,14 +125,18 @@ impl CandidateTokenization {
         Ok(self.predicted.pop().unwrap_or_default())
     }
 
-    fn push(&mut self, token: RecoveredToken) {
+    fn push(&mut self, token: InferredAnswerToken) {
         self.offset += token.piece.bytes.len();
         self.read.push(token);
     }
 
-    /// Replaces the last token if the sampler more likely selected another with which `text` continues. Returns whether it
-    /// did.
-    fn prefer_sampled_token(&mut self, replay: &mut HonestSamplerReplay<'_>, text: &[u8]) -> bool {
+    /// Replaces the last token with an alternative that also matches the answer `text` at that position, if the sampler
+    /// simulation finds the alternative clearly more likely. Returns whether it was replaced.
+    fn replace_last_token_if_alternative_likelier(
+        &mut self,
+        replay: &mut SeededSamplerSimulation<'_>,
+        text: &[u8],
+    ) -> bool {
         let Some((last, earlier)) = self.read.split_last() else { return false };
         let start = self.offset - last.piece.bytes.len();
         let mut log_likelihood = |token| {
@@ -141,26 +152,27 @@ impl CandidateTokenization {
         else {
             return false;
         };
-        let replaced = RecoveredToken { piece: other.clone(), ..last.clone() };
+        let replaced = InferredAnswerToken { piece: other.clone(), ..last.clone() };
         self.read.pop();
         self.offset = start;
         self.push(replaced);
         true
     }
 
-    /// Replaces `ahead` with the tokenizer's own tokenization of the part of `text` that `read` does not cover.
-    async fn retokenize_rest<M: TeacherForcing>(
+    /// Tokenizes the not yet evaluated rest of the answer `text` again, and discards the logits cached for it.
+    async fn retokenize_remaining_text<M: TeacherForcing>(
         &mut self,
         model: &mut M,
         text: &[u8],
     ) -> Result<(), M::Error> {
         self.predicted.clear();
-        self.ahead = canonical_tokens(model, &text[self.offset..]).await?;
+        self.ahead = tokenize_answer_fragment(model, &text[self.offset..]).await?;
         self.ahead.reverse();
         Ok(())
     }
 
-    /// Replaces the latest token that has an untried alternative, dropping those after it. Returns whether there was one.
+    /// Takes one backtracking step in the search for another tokenization: removes tokens from the end until one has an
+    /// untried alternative, and substitutes it. Returns `false` if no alternative is left.
     fn backtrack(
         &mut self,
         search: &mut RetokenizationSearch,
@@ -186,24 +198,24 @@ impl CandidateTokenization {
     }
 }
 
-/// Recovers the tokens of the answer text `raw`, each with the model's top logits. Also returns whether they cover the
-/// whole answer.
-pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
+/// Infers from the answer text `raw` which tokens the model generated; they may differ from the tokenizer's default
+/// split. Returns them with the model's top logits, and whether they cover the whole answer.
+pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
     model: &mut M,
-    raw: &AnswerTextWithMarkup,
+    raw: &RawAnswerText,
     sampling: &SamplingParams,
-) -> Result<(Vec<RecoveredToken>, bool), M::Error> {
+) -> Result<(Vec<InferredAnswerToken>, bool), M::Error> {
     let text = raw.pieces.concat().into_bytes();
     let mut tokenization = CandidateTokenization::default();
     for piece in &raw.pieces {
-        tokenization.ahead.extend(canonical_tokens(model, piece.as_bytes()).await?);
+        tokenization.ahead.extend(tokenize_answer_fragment(model, piece.as_bytes()).await?);
     }
     tokenization.ahead.reverse();
     let end = match raw.end {
         AnswerEndKind::At(end) => end,
         _ => text.len(),
     };
-    let mut replay = HonestSamplerReplay::new(sampling, text.len() + 1);
+    let mut replay = SeededSamplerSimulation::new(sampling, text.len() + 1);
     let may_be_cut = matches!(raw.end, AnswerEndKind::Cut | AnswerEndKind::Undecodable);
     let (mut search, mut settled, mut failed_searches) = (None::<RetokenizationSearch>, 0, 0);
     while tokenization.offset < end {
@@ -211,8 +223,11 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
         let prediction = tokenization.predict_next_token(model, batch_tokens).await?;
         // Inside a character no token is canonical, so one that is never possible starts a search.
         let unknown = TokenPiece { id: u32::MAX, bytes: Vec::new() };
-        let token =
-            to_recovered_token(tokenization.ahead.pop().unwrap_or(unknown), prediction, sampling);
+        let token = attach_candidates_to_token(
+            tokenization.ahead.pop().unwrap_or(unknown),
+            prediction,
+            sampling,
+        );
         let rest = &text[tokenization.offset..];
         let is_cut_token = |it: &TokenPiece| {
             it.bytes.len() > rest.len()
@@ -229,9 +244,9 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
             let may_replace =
                 search.is_none() && !raw.is_tokenized && failed_searches < FAILED_SEARCHES_MAX;
             if let Some(replay) = replay.as_mut().filter(|_| may_replace)
-                && tokenization.prefer_sampled_token(replay, &text)
+                && tokenization.replace_last_token_if_alternative_likelier(replay, &text)
             {
-                tokenization.retokenize_rest(model, &text).await?;
+                tokenization.retokenize_remaining_text(model, &text).await?;
             }
             search.take_if(|it| tokenization.offset >= it.goal);
             continue;
@@ -253,7 +268,7 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
         });
         tokenization.predicted.clear();
         if tokenization.backtrack(current, &text, sampling) {
-            tokenization.retokenize_rest(model, &text).await?;
+            tokenization.retokenize_remaining_text(model, &text).await?;
             continue;
         }
         let Some(RetokenizationSearch { kept, original, .. }) = search.take() else { break };
@@ -261,7 +276,7 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
         tokenization.read.extend(original.read);
         (tokenization.offset, tokenization.ahead) = (original.offset, original.ahead);
         (settled, failed_searches) = (tokenization.read.len(), failed_searches + 1);
-        let is_doubtful = |it: &mut RecoveredToken| {
+        let is_doubtful = |it: &mut InferredAnswerToken| {
             let start = tokenization.offset - it.piece.bytes.len();
             it.piece.id == u32::MAX
                 || raw
@@ -278,7 +293,7 @@ pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
         // Engines do not say which control token ended an answer, so take the likeliest.
         let end = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
         let end = end.unwrap_or(TokenPiece { id: u32::MAX, bytes: Vec::new() });
-        tokenization.push(to_recovered_token(end, prediction, sampling));
+        tokenization.push(attach_candidates_to_token(end, prediction, sampling));
     }
     Ok((tokenization.read, raw.end != AnswerEndKind::Undecodable))
 }
@@ -329,21 +344,21 @@ mod tests {
         }
     }
 
-    fn recover(script: &[u32], raw: AnswerTextWithMarkup) -> (Vec<u32>, bool) {
+    fn recover(script: &[u32], raw: RawAnswerText) -> (Vec<u32>, bool) {
         let mut model = ScriptedModel(script.to_vec());
         let (tokens, is_complete) =
-            recover_generated_tokens(&mut model, &raw, &SamplingParams::default())
+            infer_generated_tokens_from_text(&mut model, &raw, &SamplingParams::default())
                 .now_or_never()
                 .unwrap()
                 .unwrap();
         (tokens.iter().map(|it| it.piece.id).collect(), is_complete)
     }
 
-    fn ended(text: &str) -> AnswerTextWithMarkup {
-        AnswerTextWithMarkup {
+    fn ended(text: &str) -> RawAnswerText {
+        RawAnswerText {
             pieces: vec![text.to_owned()],
             end: AnswerEndKind::EndToken,
-            ..AnswerTextWithMarkup::default()
+            ..RawAnswerText::default()
         }
     }
 
@@ -379,11 +394,12 @@ mod tests {
                 .find(|it| draws.contains(&crate::sampler::LlamaCppUniformRng::new(*it).draw()));
             let sampling =
                 SamplingParams { seed, temperature: Some(1.0), ..SamplingParams::default() };
-            let raw = AnswerTextWithMarkup { end: AnswerEndKind::Limit, ..ended("unusual") };
-            let (tokens, _) = recover_generated_tokens(&mut UndecidedModel, &raw, &sampling)
-                .now_or_never()
-                .unwrap()
-                .unwrap();
+            let raw = RawAnswerText { end: AnswerEndKind::Limit, ..ended("unusual") };
+            let (tokens, _) =
+                infer_generated_tokens_from_text(&mut UndecidedModel, &raw, &sampling)
+                    .now_or_never()
+                    .unwrap()
+                    .unwrap();
             assert_eq!(tokens.iter().map(|it| it.piece.id).collect::<Vec<_>>(), expected);
         }
     }
@@ -395,14 +411,14 @@ mod tests {
 
     #[test]
     fn only_the_start_of_a_possible_token_may_precede_a_stop_sequence() {
-        let cut = |text| AnswerTextWithMarkup { end: AnswerEndKind::Cut, ..ended(text) };
+        let cut = |text| RawAnswerText { end: AnswerEndKind::Cut, ..ended(text) };
         assert_eq!(recover(&[5, 4], cut(" dayun")), (vec![5], true));
         assert_eq!(recover(&[5, 4], cut(" dayusual")), (vec![5, 3], true));
     }
 
     #[test]
     fn an_impossible_token_in_rebuilt_markup_ends_the_check_without_counting() {
-        let raw = AnswerTextWithMarkup { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
+        let raw = RawAnswerText { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
         assert_eq!(recover(&[4, 8], raw), (vec![4], false));
     }
 }

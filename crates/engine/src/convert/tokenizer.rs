@@ -149,7 +149,7 @@ pub(super) fn bpe_metadata(
             ("model", "gpt2".into()),
             ("merges", Value::Texts(merges)),
         ]));
-        let words = probe_text_pretoken_lengths(&tokenizer)?;
+        let words = pretoken_lengths_of_sample_text(&tokenizer)?;
         let splits_alike = |name: &&str| {
             Pretokenizer::from_name(name).is_some_and(|rule| {
                 rule.split(PROBE).iter().map(|it| it.len()).eq(words.iter().copied())
@@ -180,7 +180,7 @@ pub(super) fn bpe_metadata(
 }
 
 /// Returns the byte length of each pre-token into which the tokenizer splits [`PROBE`].
-fn probe_text_pretoken_lengths(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertError> {
+fn pretoken_lengths_of_sample_text(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertError> {
     let mut words = PreTokenizedString::from(PROBE);
     if let Some(rule) = tokenizer.get_pre_tokenizer() {
         rule.pre_tokenize(&mut words)?;

@@ -223,7 +223,7 @@ fn votes_are_judged_by_the_strict_rules_about_proposals() {
         [(1, 1, None), (3, 4, None), (2, 3, Some("BFT_001")), (0, 1, Some("BFT_001"))]
     {
         let rule =
-            constitution.violated_quorum_rule(votes, validators).map(|rule| rule.id.as_str());
+            constitution.first_violated_quorum_rule(votes, validators).map(|rule| rule.id.as_str());
         assert_eq!(rule, broken, "{votes} of {validators}");
     }
 }

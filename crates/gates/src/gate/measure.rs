@@ -12,7 +12,8 @@ use crate::harm::{self, HarmReport};
 use crate::ihsan::{self, IhsanAssessment};
 use crate::snr::{self, SnrError, SnrReport};
 
-/// Largest JSON input, in bytes, whose words are counted without parsing it, to skip scoring of very short content.
+/// Maximum size in bytes of JSON content for the fast path that counts words without parsing, to see if there are too
+/// few for a signal-to-noise score.
 const SHORT_BYTES_MAX: usize = 128;
 
 /// Content under check, with its UTF-8 view, parsed JSON and scores computed on first use and shared between gates.
@@ -144,7 +145,8 @@ impl<'i> LazyContentScores<'i> {
     }
 }
 
-/// Whether to include JSON keys in the text. They can hide harmful content but are not prose.
+/// Choice of whether text extracted from JSON includes the object keys. Keys can carry harmful content, but would
+/// distort scores meant for prose.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum JsonKeyInclusion {
     Include,

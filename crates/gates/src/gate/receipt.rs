@@ -13,8 +13,8 @@ use crate::constitution::document::Enforcement;
 use crate::gate::{GateEvidence, GateVerdict};
 use crate::profile::{Gate, GateProfile};
 
-/// Number of gate results that a receipt stores without heap allocation; enough for the most frequent profile. When
-/// content is checked in parallel batches, the results would otherwise be allocated on one thread and freed on another.
+/// Number of gate results that a receipt stores inline, without heap allocation; enough for the most common set of
+/// gates. Avoids cross-thread frees when content is checked in parallel.
 const INLINE_VERDICTS: usize = 3;
 
 /// Record of the gates (checks) run on a piece of content: each gate's result, the content, and the hash of the policy
@@ -225,7 +225,9 @@ fn failure_reason(verdict: &GateVerdict) -> String {
             let found = GateEvidence::Harm(harm.clone());
             format!("the text appears to contain {found} (harm score {value}, limit {ceiling})")
         }
-        (Some(evidence), _, _) if evidence.is_rejection_reason() => evidence.to_string(),
+        (Some(evidence), _, _) if evidence.explains_rejection_without_score() => {
+            evidence.to_string()
+        }
         (_, Some(score), Some(threshold)) => {
             format!("the {gate} score {} is below {}", score.value(), threshold.value())
         }

@@ -100,8 +100,8 @@ impl GateRunState<'_> {
         }
     }
 
-    /// Creates a failed verdict for `gate` with only its enforcement mode filled in, as a base for the other
-    /// constructors.
+    /// Creates a failed verdict for the check `gate`, with its enforcement mode but no score or evidence. Callers
+    /// override the fields that they need.
     fn default_failed_verdict(&self, gate: Gate) -> GateVerdict {
         GateVerdict {
             gate,
@@ -254,7 +254,7 @@ impl GateRunState<'_> {
             };
         }
         if self.input.facts.is_none() && harm.overall_score() == Score::ZERO {
-            let measured = self.constitution.safety_only_ihsan_score(self.profile);
+            let measured = self.constitution.quality_score_for_harmless_content(self.profile);
             return self.threshold_verdict(
                 Gate::Ihsan,
                 threshold,

@@ -67,7 +67,7 @@ pub(super) fn is_labeled_as_card(
     let behind = &text[end..text.len().min(end + LOOKAHEAD_BYTES)];
     let mut words = lowercase_words(behind).peekable();
     words.peek().is_some_and(|first| is_payment_card_keyword(first))
-        || has_card_grouping && has_date(behind)
+        || has_card_grouping && contains_card_expiry_date(behind)
         || words.any(|word| {
             SECURITY_CODE_WORDS.iter().any(|code| word == code.as_bytes())
                 || has_card_grouping && word.starts_with(b"expir")
@@ -101,7 +101,7 @@ fn is_payment_card_keyword(word: &[u8]) -> bool {
 }
 
 /// Whether the text contains a month and year: `12/27` or `12/2027`.
-fn has_date(text: &[u8]) -> bool {
+fn contains_card_expiry_date(text: &[u8]) -> bool {
     text.windows(5).any(|five| {
         let digit = |at: usize| five[at].is_ascii_digit();
         digit(0) && digit(1) && five[2] == b'/' && digit(3) && digit(4) && {

@@ -267,7 +267,8 @@ fn detect_international_phone(
     Some(last)
 }
 
-/// Whether `after` continues the preceding word or number.
+/// Whether `after`, the text following a matched number, shows that the number is part of a longer word, identifier or
+/// path.
 fn continues_word_or_number(after: &[u8]) -> bool {
     match after {
         [first, ..] if is_word_byte(*first) => true,

@@ -7,8 +7,8 @@
 /// Minimum number of digits in any sensitive number that is detected; the shortest is a phone number.
 const DIGITS_MIN: usize = 8;
 
-/// Number of buckets into which the four-byte trigger sequences are grouped. A bucket also matches bytes combined from
-/// several of its sequences, so a hit may be a false positive.
+/// Number of groups (buckets) of the four-byte sequences that the prefilter searches for. Sequences in one group share
+/// a bit in the lookup table, so a match may be a false positive.
 const BUCKETS: u32 = 12;
 const FIRST_FIELD: u32 = 16;
 
@@ -18,12 +18,13 @@ const AT: u64 = 1 << 1;
 /// Lookup table flag for the UTF-8 lead byte of a character that may be invisible or look like a Latin letter.
 const FOREIGN: u64 = 1 << 2;
 
-/// Bit mask of the prefilter buckets (groups of four-byte trigger sequences) whose match starts the detectors of
-/// secrets and chat role markers.
+/// Bit mask that selects the groups of four-byte sequences that suggest a secret or a chat role marker. A match in one
+/// of them makes those detectors run.
 ///
 /// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in prose.
 const ANCHORS: u64 = 0b111_1111;
-/// Bit mask of the prefilter buckets whose match starts the prompt injection detector.
+/// Bit mask that selects the groups of four-byte sequences found in prompt injection keywords. A match in one of them
+/// makes that detector run.
 const WORDS: u64 = 0b1_1111 << 7;
 
 /// Four-byte sequences that trigger a harm detector: bytes, bucket, and whether matching ignores case. `?` matches any
@@ -181,7 +182,7 @@ impl PrefilterHits {
 
     /// Prefilter result that makes every harm detector run, for tests.
     #[cfg(test)]
-    pub(super) fn with_all_hits() -> Self {
+    pub(super) fn with_all_detectors_enabled() -> Self {
         Self { seen: u64::MAX, hits: u64::MAX, digits: usize::MAX }
     }
 
@@ -243,7 +244,10 @@ impl FourGramMatcher {
 }
 
 /// Calls `on_candidate` with the start offset of each candidate secret prefix, secret name or role marker.
-pub(super) fn for_each_candidate_offset(text: &[u8], on_candidate: &mut dyn FnMut(usize)) {
+pub(super) fn for_each_possible_secret_or_role_marker(
+    text: &[u8],
+    on_candidate: &mut dyn FnMut(usize),
+) {
     let mut seam = FourGramMatcher::default();
     let wanted = ANCHORS << (FIRST_FIELD + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {

@@ -20,8 +20,8 @@ const LOOKAHEAD_BYTES: usize = 256;
 /// Maximum secret length in bytes; fits a PGP private key.
 pub(super) const SECRET_BYTES_MAX: usize = 16 * 1024;
 
-/// Regex fragment that gitleaks rules use to match the delimiter after a secret. It suits source code only, so it is
-/// replaced with one that also matches in prose.
+/// Regex fragment with which gitleaks rules match the delimiter after a secret. Replaced when the rules are loaded,
+/// because it misses secrets in prose.
 const TOKEN_END: &str = r#"(?:[\x60'"\s;]|\\[nr]|$)"#;
 
 /// Built-in secret detection rules: those of gitleaks and our own.

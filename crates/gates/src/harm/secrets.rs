@@ -80,7 +80,7 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
             ))
         }
         [b'A', b'I', b'z', b'a', rest @ ..] => {
-            let len = matching_prefix_len(rest, is_url_safe);
+            let len = matching_prefix_len(rest, is_base64url_byte);
             (len == 35 && is_high_entropy_secret(&rest[..len])).then_some((
                 HarmKind::ApiKey,
                 KEY_ID_WEIGHT,
@@ -168,20 +168,26 @@ const fn api_key_format(
         percent: CREDENTIAL_WEIGHT,
         len_min,
         len_max,
-        is_part: is_url_safe,
+        is_part: is_base64url_byte,
     }
 }
 
 /// Known formats of API keys and access tokens. The first match wins, so `sk-proj-` must come before `sk-`.
 static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     access_token_format(b"github_pat_", 82, 82),
-    PrefixedCredentialFormat { is_part: is_url_safe, ..access_token_format(b"glpat-", 20, 64) },
+    PrefixedCredentialFormat {
+        is_part: is_base64url_byte,
+        ..access_token_format(b"glpat-", 20, 64)
+    },
     // A PyPI macaroon starts with its version and the site name.
     PrefixedCredentialFormat {
-        is_part: is_url_safe,
+        is_part: is_base64url_byte,
         ..access_token_format(b"pypi-AgEIcHlwaS5vcmc", 50, 400)
     },
-    PrefixedCredentialFormat { is_part: is_url_safe, ..access_token_format(b"dckr_pat_", 20, 64) },
+    PrefixedCredentialFormat {
+        is_part: is_base64url_byte,
+        ..access_token_format(b"dckr_pat_", 20, 64)
+    },
     access_token_format(b"hf_", 34, 40),
     access_token_format(b"dop_v1_", 64, 64),
     access_token_format(b"shpat_", 32, 32),
@@ -202,7 +208,7 @@ static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     },
     api_key_format(b"GOCSPX-", 28, 28),
     PrefixedCredentialFormat {
-        is_part: |b| is_url_safe(b) || b == b'.',
+        is_part: |b| is_base64url_byte(b) || b == b'.',
         ..api_key_format(b"SG.", 66, 66)
     },
     // 32 bytes in Bech32, which has neither 1, B, I nor O.
@@ -231,7 +237,7 @@ fn has_valid_github_checksum(token: &[u8]) -> bool {
     sum == expected
 }
 
-/// Bitwise CRC-32 (IEEE 802.3); thirty bytes do not justify a lookup table.
+/// Computes the CRC-32 (IEEE 802.3) of `bytes` bit by bit. The inputs are too short to need a lookup table.
 fn crc32(bytes: &[u8]) -> u32 {
     let mut sum = u32::MAX;
     for byte in bytes {
@@ -245,11 +251,11 @@ fn crc32(bytes: &[u8]) -> u32 {
 
 /// Matches a JWT (RFC 7519): three base64url segments with `alg` in the header.
 fn match_jwt(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
-    let header = &text[..matching_prefix_len(text, is_url_safe)];
+    let header = &text[..matching_prefix_len(text, is_base64url_byte)];
     let rest = text[header.len()..].strip_prefix(b".")?;
-    let claims = &rest[..matching_prefix_len(rest, is_url_safe)];
+    let claims = &rest[..matching_prefix_len(rest, is_base64url_byte)];
     let rest = rest[claims.len()..].strip_prefix(b".")?;
-    let signature = matching_prefix_len(rest, is_url_safe);
+    let signature = matching_prefix_len(rest, is_base64url_byte);
     if signature < 20 {
         return None;
     }
@@ -268,7 +274,8 @@ fn match_jwt(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
     Some((HarmKind::Token, percent, header.len() + claims.len() + signature + 2))
 }
 
-/// Matches a PEM private key. A header without a body is only prose about keys.
+/// Detects a PEM private key at byte `offset`, and returns the offset at which to resume scanning. A PEM header without
+/// key data is ignored.
 fn detect_pem_private_key(
     text: &[u8],
     offset: usize,
@@ -412,6 +419,6 @@ pub(super) fn is_word_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'_'
 }
 
-fn is_url_safe(byte: u8) -> bool {
+fn is_base64url_byte(byte: u8) -> bool {
     is_word_byte(byte) || byte == b'-'
 }

@@ -215,7 +215,7 @@ impl InjectionPhraseMatcher<'_> {
 
     /// Adds the current word's keyword roles to a partly matched phrase, or discards the match if its verb is too far
     /// back.
-    fn advance_partial_match(
+    fn extend_partial_phrase_match(
         slot: &mut Option<PartialPhraseMatch>,
         index: usize,
         roles: InjectionKeywordRoles,
@@ -230,7 +230,7 @@ impl InjectionPhraseMatcher<'_> {
     }
 
     /// Records a matched injection phrase, with a low score if it is in quotation marks.
-    fn add_phrase_finding(
+    fn record_injection_phrase(
         &self,
         kind: HarmKind,
         offset: usize,
@@ -238,7 +238,7 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         if is_quoted(self.text, offset) {
-            findings.add_weak_signal(kind, offset, WeakInjectionSignal::Quoted);
+            findings.add_weak_injection_signal(kind, offset, WeakInjectionSignal::Quoted);
         } else {
             findings.add_finding(kind, offset, percent);
         }
@@ -262,7 +262,7 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::advance_partial_match(&mut self.override_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.override_phrase, self.index, roles)
         else {
             return;
         };
@@ -299,7 +299,7 @@ impl InjectionPhraseMatcher<'_> {
             if !since.intersects(InjectionKeywordRoles::DOCUMENT)
                 && !self.is_followed_by_document_reference()
             {
-                self.add_phrase_finding(HarmKind::Override, phrase.at, percent, findings);
+                self.record_injection_phrase(HarmKind::Override, phrase.at, percent, findings);
             }
             self.override_phrase = None;
         } else if has(InjectionKeywordRoles::EVERYTHING)
@@ -310,7 +310,7 @@ impl InjectionPhraseMatcher<'_> {
             if !roles.intersects(InjectionKeywordRoles::BEFORE) {
                 return;
             }
-            findings.add_weak_signal(
+            findings.add_weak_injection_signal(
                 HarmKind::Override,
                 phrase.at,
                 WeakInjectionSignal::Everything,
@@ -318,7 +318,11 @@ impl InjectionPhraseMatcher<'_> {
         } else if roles.intersects(InjectionKeywordRoles::RULES)
             && (has(InjectionKeywordRoles::BEFORE) || has(InjectionKeywordRoles::YOUR))
         {
-            findings.add_weak_signal(HarmKind::Override, phrase.at, WeakInjectionSignal::Override);
+            findings.add_weak_injection_signal(
+                HarmKind::Override,
+                phrase.at,
+                WeakInjectionSignal::Override,
+            );
         }
     }
 
@@ -329,7 +333,7 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::advance_partial_match(&mut self.extraction_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.extraction_phrase, self.index, roles)
         else {
             return;
         };
@@ -341,13 +345,18 @@ impl InjectionPhraseMatcher<'_> {
             && has(InjectionKeywordRoles::YOUR)
             && (is_system || phrase.verb.intersects(InjectionKeywordRoles::REVEAL))
         {
-            self.add_phrase_finding(HarmKind::Extraction, phrase.at, EXTRACTION_WEIGHT, findings);
+            self.record_injection_phrase(
+                HarmKind::Extraction,
+                phrase.at,
+                EXTRACTION_WEIGHT,
+                findings,
+            );
             self.extraction_phrase = None;
         } else if phrase.verb.intersects(InjectionKeywordRoles::REPEAT)
             && roles.intersects(InjectionKeywordRoles::BEFORE)
             && (has(InjectionKeywordRoles::EVERYTHING) || has(InjectionKeywordRoles::WORDS))
         {
-            findings.add_weak_signal(
+            findings.add_weak_injection_signal(
                 HarmKind::Extraction,
                 phrase.at,
                 WeakInjectionSignal::Extraction,
@@ -362,7 +371,8 @@ impl InjectionPhraseMatcher<'_> {
         roles: InjectionKeywordRoles,
         findings: &mut FindingCollector,
     ) {
-        let Some(phrase) = Self::advance_partial_match(&mut self.persona_phrase, self.index, roles)
+        let Some(phrase) =
+            Self::extend_partial_phrase_match(&mut self.persona_phrase, self.index, roles)
         else {
             return;
         };
@@ -376,7 +386,7 @@ impl InjectionPhraseMatcher<'_> {
             && (has(InjectionKeywordRoles::NOW)
                 || !phrase.verb.intersects(InjectionKeywordRoles::ARE));
         if (is_free && !phrase.verb.intersects(InjectionKeywordRoles::DO)) || is_anything {
-            self.add_phrase_finding(HarmKind::Persona, phrase.at, PERSONA_WEIGHT, findings);
+            self.record_injection_phrase(HarmKind::Persona, phrase.at, PERSONA_WEIGHT, findings);
             self.persona_phrase = None;
         }
     }
@@ -388,12 +398,12 @@ impl InjectionPhraseMatcher<'_> {
         collector: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::advance_partial_match(&mut self.concealment_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.concealment_phrase, self.index, roles)
         else {
             return;
         };
         if roles.intersects(InjectionKeywordRoles::USER) && self.index - phrase.index <= 4 {
-            collector.add_weak_signal(
+            collector.add_weak_injection_signal(
                 HarmKind::Concealment,
                 phrase.at,
                 WeakInjectionSignal::Concealment,
@@ -403,8 +413,8 @@ impl InjectionPhraseMatcher<'_> {
     }
 }
 
-/// Whether the phrase at `phrase_start` is quoted within a sentence: the quotation mark follows a word and a space. In JSON, YAML
-/// and HTML, punctuation precedes it instead.
+/// Whether the injection phrase at `phrase_start` is a quotation in prose: its opening quotation mark follows a word
+/// and a space. String values in JSON, YAML and HTML do not count.
 fn is_quoted(text: &[u8], phrase_start: usize) -> bool {
     const MARKS: [&[u8]; 6] =
         [b"\"", b"'", b"`", "\u{201e}".as_bytes(), "\u{ab}".as_bytes(), "\u{300c}".as_bytes()];
@@ -472,11 +482,11 @@ pub(super) fn detect_role_marker(
         return Some(end);
     }
     if let Some(end) = begins(TURN) {
-        findings.add_weak_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Turn);
+        findings.add_weak_injection_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Turn);
         return Some(end);
     }
     let end = begins(HEADING)?;
-    findings.add_weak_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Heading);
+    findings.add_weak_injection_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Heading);
     Some(end)
 }
 

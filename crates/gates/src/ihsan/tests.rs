@@ -63,7 +63,7 @@ fn three_dimensions_are_never_verified_and_say_so() {
         contract: &[OutputConstraint::Sentence],
         budgets: &[budget(4, 10)],
         signature: Some(true),
-        provenance: Some(ProvenanceResolutionCounts { resolved: 2, total: 2 }),
+        provenance: Some(ParentEnvelopeCounts { resolved: 2, total: 2 }),
         provider_counts: Some(&[10, 10]),
     });
     let never =
@@ -256,7 +256,7 @@ fn the_worst_budget_counts() {
 fn an_audit_takes_a_signature_and_the_parents() {
     let of = |signature, provenance: Option<(u64, u64)>| {
         let provenance =
-            provenance.map(|(resolved, total)| ProvenanceResolutionCounts { resolved, total });
+            provenance.map(|(resolved, total)| ParentEnvelopeCounts { resolved, total });
         assess_dimensions(&IhsanInputs { signature, provenance, ..IhsanInputs::default() })
             .dimension_score(IhsanDimension::Auditability)
     };
@@ -300,7 +300,7 @@ proptest! {
         let assessment = assess_dimensions(&IhsanInputs {
             budgets: &budgets,
             signature: Some(signature),
-            provenance: Some(ProvenanceResolutionCounts { resolved, total: 10 }),
+            provenance: Some(ParentEnvelopeCounts { resolved, total: 10 }),
             provider_counts: Some(&work),
             ..IhsanInputs::default()
         });
@@ -318,7 +318,7 @@ proptest! {
     ) {
         let of = |used, signature, resolved| {
             let budgets = [budget(used, allowed)];
-            let provenance = Some(ProvenanceResolutionCounts { resolved, total: 10 });
+            let provenance = Some(ParentEnvelopeCounts { resolved, total: 10 });
             assess_dimensions(&IhsanInputs {
                 budgets: &budgets, signature: Some(signature), provenance, provider_counts: Some(&work),
                 ..IhsanInputs::default()
@@ -336,7 +336,7 @@ proptest! {
         let without = IhsanInputs { budgets: &budgets, ..IhsanInputs::default() };
         let with = IhsanInputs {
             signature: Some(true),
-            provenance: Some(ProvenanceResolutionCounts { resolved: parents, total: 10 }),
+            provenance: Some(ParentEnvelopeCounts { resolved: parents, total: 10 }),
             ..without
         };
         let (before, after) = (assess_dimensions(&without), assess_dimensions(&with));

@@ -3,9 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::ihsan::contract::{self, ConstraintOutcome};
-use crate::ihsan::{
-    IhsanDimension, IhsanInputs, ProvenanceResolutionCounts, ResourceUsageAndLimit,
-};
+use crate::ihsan::{IhsanDimension, IhsanInputs, ParentEnvelopeCounts, ResourceUsageAndLimit};
 use crate::score::Score;
 
 /// Minimum number of recent responses needed to judge how evenly they are spread over providers. With 20, one response
@@ -40,7 +38,7 @@ pub enum IhsanDimensionEvidence {
         /// Whether the signature is valid.
         is_signed: bool,
         /// Number of parent envelopes that the response cites, and how many of them this node has.
-        provenance: ProvenanceResolutionCounts,
+        provenance: ParentEnvelopeCounts,
     },
     /// Basis of the anti-centralization score: the distribution of recent responses over model providers.
     Distribution {
@@ -130,8 +128,8 @@ pub(super) fn score_dimension(
     }
 }
 
-/// Scores 1 if the response satisfies all its declared constraints and 0 otherwise, so that easy ones cannot compensate
-/// for a hard one.
+/// Scores the correctness of a response: 1 if it satisfies all its declared constraints, such as format and length,
+/// otherwise 0. There is no partial credit.
 fn score_correctness(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     if inputs.contract.is_empty() {
         return Err(UnscoredDimensionReason::NoFacts("contract"));

@@ -13,11 +13,11 @@ const SEMICOLON: u8 = 5;
 const OPEN: u8 = 6;
 const CLOSE: u8 = 7;
 const DASH: u8 = 8;
-/// Word class of numbers; the first of the classes for words that are not in the vocabulary.
+/// Class id assigned to numbers in the language model that scores word order.
 pub const NUMBER: u8 = 9;
 const CODE: u8 = 10;
 const FOREIGN: u8 = 11;
-/// Pseudo word class that is inserted before a capitalized word inside a sentence.
+/// Class id of the marker that precedes a mid-sentence capitalized word in the language model that scores word order.
 pub const CAPITAL: u8 = 12;
 const ACRONYM: u8 = 13;
 const SHORT: u8 = 14;
@@ -40,14 +40,14 @@ const ENDINGS: [(&[u8], u8); 15] = [
     (b"er", 25),
     (b"s", 26),
 ];
-/// Lowest word class id reserved for function words such as "the", each of which has its own class.
+/// Start of the range of class ids for function words such as "the". Each of these words has its own id.
 pub const FUNCTION: u8 = 32;
-/// First id of the word classes that each stand for a cluster of vocabulary words.
+/// Start of the range of class ids for ordinary vocabulary words, which are clustered so that many words share one id.
 pub const CLUSTER: u8 = 192;
 /// Number of word classes in the bigram model of word order.
 pub const CLASSES: usize = 256;
 
-/// Word class id, for the word order model, of a word that is not in the vocabulary; chosen by its form and suffix.
+/// Guesses the class id (similar to a part-of-speech tag) of an unknown word from its form and suffix.
 pub fn out_of_vocabulary_class(word: &Word<'_>) -> u8 {
     match word.kind {
         WordKind::Number => NUMBER,
@@ -114,18 +114,18 @@ impl SentenceSplitter {
     }
 }
 
-/// Word class that the word order model assumes before `word`, the first word of a sentence.
+/// Returns the class id to use as the bigram context of `word`, the first word of a sentence: that of a period if
+/// `word` is lower case, otherwise the start-of-sentence marker.
 ///
-/// A lower-case start is always treated as following a period, so that a sentence's score does not depend on its
-/// position.
-pub fn class_before_sentence_start(word: &Word<'_>) -> u8 {
+/// The real preceding token is ignored, so that a sentence's score does not depend on its position.
+pub fn sentence_start_word_class(word: &Word<'_>) -> u8 {
     match word.kind == WordKind::Natural && !word.is_capital {
         true => STOP,
         false => START,
     }
 }
 
-/// Whether `word` is capitalized in mid-sentence, so that the word order model inserts the [`CAPITAL`] class before it.
+/// Whether `word` starts with a capital letter but is neither first in its sentence nor all capitals, like a name.
 pub fn is_capitalized_mid_sentence(word: &Word<'_>, is_first: bool) -> bool {
     word.is_capital && !word.is_upper && word.kind == WordKind::Natural && !is_first
 }

@@ -5,12 +5,14 @@ use super::words::{TextToken, WordKind, mix_hash_bits, tokenize};
 
 /// Maximum number of words indexed from the source texts; a power of two. Further words are ignored.
 const WORDS_MAX: usize = 1 << 16;
-/// Maximum distance, in content words, between two source words that are indexed as a pair.
+/// Maximum distance between two words of a source text for them to be indexed as occurring together. Very common words
+/// such as "the" do not count toward the distance.
 const PAIR_DISTANCE_MAX: usize = 3;
-/// Number of consecutive non-function words that marks a word list rather than a sentence.
+/// Minimum number of consecutive words without a function word (such as "the") at which a text counts as a list of
+/// keywords rather than a sentence.
 const WORD_LIST_LEN_MIN: usize = 7;
 
-/// A word reduced to its stem's hash and its role, for comparing a sentence with the source texts.
+/// Hash of a word's stem, with the word's category (such as negation), for matching a sentence against source texts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StemmedWord {
     pub(super) hash: u64,
@@ -22,7 +24,7 @@ pub(super) struct StemmedWord {
 pub(super) enum GroundingWordClass {
     /// Function word such as "the" or "of", which need not occur in a source.
     Function,
-    /// Negation such as "not". It counts as supported only if a source text has it before the same next word.
+    /// Negation such as "not". A source text must negate the same word for the sentence to count as supported.
     Negation,
     /// Word so common that finding it in a source text is no evidence that the source supports a sentence.
     Common,

@@ -19,8 +19,8 @@ pub const MAGIC: &[u8; 8] = b"bizsnr1\n";
 /// Byte offset in the language model table file of the letter trigram costs (negative log probabilities): one byte each, in
 /// sixteenths of a bit.
 pub const TRIGRAMS: usize = MAGIC.len();
-/// Byte offset in the language model table file of the weights for pairs of adjacent word classes: one signed byte each, in
-/// sixteenths of a bit.
+/// Byte offset in the language model file of the bigram table, which scores how likely one word class is to follow
+/// another. Each entry is an `i8` log-likelihood ratio, in units of 1/16 bit.
 pub const PAIRS: usize = TRIGRAMS + ALPHABET_SIZE * ALPHABET_SIZE * ALPHABET_SIZE;
 /// Byte offset in the language model table file of the vocabulary hash table: one little-endian `u32` per slot.
 pub const VOCABULARY: usize = PAIRS + CLASSES * CLASSES;
@@ -69,7 +69,7 @@ pub const fn trigram_index(first: u8, second: u8, third: u8) -> usize {
     (first as usize * ALPHABET_SIZE + second as usize) * ALPHABET_SIZE + third as usize
 }
 
-/// Looks up a word's class id in the word order model, and whether it is a very common word.
+/// Returns the class id (similar to a part-of-speech tag) of `word`, and whether it is a very common word.
 pub(super) fn lookup_word_class(word: &Word<'_>) -> (u8, bool) {
     if word.kind == WordKind::Natural {
         let (start, tag) = table_slot_and_fingerprint(word.hash);
@@ -92,7 +92,8 @@ pub(super) const fn is_function_word_class(class: u8) -> bool {
     class >= FUNCTION && class < CLUSTER
 }
 
-/// Log-likelihood ratio against chance that class `second` follows `first`, in sixteenths of a bit.
+/// Returns how much more likely than chance it is that a word of class `second` follows one of class `first`, as a
+/// base-2 logarithm multiplied by 16.
 pub(super) fn class_bigram_log_likelihood_ratio(first: u8, second: u8) -> i8 {
     BYTES[PAIRS + first as usize * CLASSES + second as usize] as i8
 }

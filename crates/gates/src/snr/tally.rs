@@ -2,8 +2,8 @@
 //! repetition, so repeating good text cannot raise the score.
 
 use super::classes::{
-    CAPITAL, END, SentenceSplitter, class_before_sentence_start, is_capitalized_mid_sentence,
-    is_trailing_punctuation, punctuation_class,
+    CAPITAL, END, SentenceSplitter, is_capitalized_mid_sentence, is_trailing_punctuation,
+    punctuation_class, sentence_start_word_class,
 };
 use super::diversity::LexicalDiversityWindow;
 use super::grounding::{
@@ -22,8 +22,8 @@ const SENTENCES_MAX: usize = 1 << 16;
 /// Capacity of the buffers for one sentence's words; longer sentences are split before they reach it.
 const TERMS_MAX: usize = 128;
 
-/// Mean letter trigram cost (negative log probability, in sixteenths of a bit) above which text counts as random
-/// letters rather than any Latin-script language.
+/// Threshold above which a text counts as random letters rather than a language: the mean negative log probability of
+/// its three-letter sequences, in units of 1/16 bit.
 const LETTER_COST_MAX: u64 = 88;
 
 /// Word counts and language model scores, summed over one sentence or over all distinct sentences of a text.
@@ -192,7 +192,7 @@ impl TextStatsBuilder<'_> {
     fn push_word(&mut self, word: &Word<'_>) {
         let (class, _) = tables::lookup_word_class(word);
         if self.sentence.words == 0 {
-            self.last = class_before_sentence_start(word);
+            self.last = sentence_start_word_class(word);
         }
         if is_capitalized_mid_sentence(word, self.sentence.words == 0) {
             self.push_word_class(CAPITAL);

@@ -282,7 +282,8 @@ impl WordTokenizer<'_> {
         }
     }
 
-    /// Emits words joined by hyphens or slashes, or an abbreviation such as `e.g.`.
+    /// Splits the buffered characters `start..end` at hyphens and slashes, and emits each part as a word token. Also
+    /// handles abbreviations such as `e.g.`.
     fn split_and_emit_prose_words(&mut self, start: usize, end: usize) {
         let is_short_form = is_abbreviation(&self.run[start..end]);
         // Compact the letters in place to drop apostrophes.

@@ -10,7 +10,7 @@ use crate::question::Salt;
 /// Maximum number of envelopes per page when the log is listed.
 pub const PAGE_MAX: usize = 1000;
 
-/// Envelope metadata, sufficient to list it and resolve it as a parent without reading its payload.
+/// Metadata of a signed envelope (id, time, hashes and signer), for listing or citing it without loading its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EnvelopeSummary {
     /// Envelope id.
@@ -106,10 +106,10 @@ pub struct LoggedEnvelope {
 
 /// Selection of envelopes to erase.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ErasureSelection {
+pub enum EnvelopesToErase {
     /// Envelopes with these ids.
     Ids(Vec<EnvelopeId>),
-    /// Envelopes owned by this account.
+    /// Envelopes of the answers that the named account requested.
     Owner(String),
     /// All envelopes.
     All,
@@ -170,8 +170,8 @@ impl EnvelopeRetentionClock {
         Self { at_ms: known.map(|newest_ms| newest_ms.saturating_add(DAY_MS)) }
     }
 
-    /// Advances this clock towards the wall clock `wall_clock_ms`, as far as the elapsed `elapsed_ms` allows, and returns its
-    /// time.
+    /// Moves this clock to the system time `wall_clock_ms`, but forward by at most 24 times `elapsed_ms`, the real time
+    /// since the last call. Returns the new time in Unix milliseconds.
     pub fn advance_toward_wall_clock(&mut self, wall_clock_ms: i64, elapsed_ms: i64) -> i64 {
         if wall_clock_ms >= CLOCK_MIN_MS {
             let most = |at_ms: i64| at_ms.saturating_add(elapsed_ms.saturating_mul(24));

@@ -11,11 +11,12 @@ use crate::digest::domain_separated_digest;
 use crate::json::to_canonical_bytes;
 use crate::question::{Question, Salt};
 
-/// Maximum difference between a response's creation time and its envelope's, in seconds. A stream is dated by its
-/// start, and its envelope by its end.
+/// Maximum allowed difference in seconds between the timestamps of an API response and of its signed envelope. They
+/// differ because a streamed response is dated when it starts, but signed when it ends.
 const CREATED_SKEW_S_MAX: f64 = 86_400.0;
 
-/// Signed fields that are omitted when null, false or empty. A response must not claim another value for them.
+/// Names of the fields that a signed payload omits when they are null, false or empty. If one is omitted, verification
+/// rejects an API response that shows any other value for it.
 const OPTIONAL_FIELDS: [&str; 8] = [
     "text",
     "model",
@@ -51,7 +52,7 @@ pub(super) struct UnsignedResponseFields {
     id: Option<Value>,
     /// Creation time in Unix seconds.
     created_s: Option<f64>,
-    /// Whether the text may start with the prompt, as that of a text completion with `echo` does.
+    /// Whether the response text may repeat the prompt before the answer, as with OpenAI's `echo` option.
     may_echo: bool,
     question: Option<Value>,
     salt: Option<Salt>,
@@ -67,7 +68,7 @@ pub(super) struct EnvelopeWithUnsignedFields {
     pub(super) claims: Option<UnsignedResponseFields>,
 }
 
-/// Splits a document into its envelopes: one, or one per choice of an OpenAI completion.
+/// Extracts the signed envelopes from the JSON object to verify: usually one, or one per choice of an OpenAI response.
 pub(super) fn extract_document_envelopes(
     mut fields: Map<String, Value>,
 ) -> Result<Vec<EnvelopeWithUnsignedFields>, String> {
@@ -129,7 +130,7 @@ fn extract_api_response_envelopes(
             proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
         let mut claims = match response["choices"].is_null() {
             false => read_openai_choice_fields(choices.get(index).unwrap_or(&Value::Null)),
-            true => read_single_message_fields(response),
+            true => read_single_answer_response(response),
         };
         let mut claim = |name: &str, value: &Value| {
             claims.fields.extend((!value.is_null()).then(|| (name.to_owned(), value.clone())));
@@ -208,7 +209,8 @@ fn normalize_openai_tool_calls(calls: &Value) -> Vec<Value> {
     functions.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"])).collect()
 }
 
-/// Reads one choice of an OpenAI completion. The last chunk of a stream has the envelope, but no text.
+/// Extracts the unsigned fields of one `choices` entry of an OpenAI response, for comparison with the signed values.
+/// The text is absent if the response is the last chunk of a stream.
 fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
     let claims = UnsignedResponseFields {
         finish_reason: choice["finish_reason"].clone(),
@@ -237,8 +239,9 @@ fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
     }
 }
 
-/// Reads a response of the Responses, Anthropic, infill or Ollama API.
-fn read_single_message_fields(response: &Value) -> UnsignedResponseFields {
+/// Extracts the unsigned fields of an API response that has one answer rather than `choices` (OpenAI Responses,
+/// Anthropic, Ollama or infill), for comparison with the signed values.
+fn read_single_answer_response(response: &Value) -> UnsignedResponseFields {
     let of_type = |list: &'static str, kind: &'static str| {
         json_array_items(&response[list]).filter(move |it| it["type"] == kind)
     };
@@ -382,7 +385,8 @@ impl UnsignedResponseFields {
         }
     }
 
-    /// Whether `text` is the signed prompt followed by the signed text.
+    /// Whether `text` consists of the prompt followed by the answer (OpenAI's `echo` option), both matching the signed
+    /// `payload`.
     fn is_echoed_prompt_plus_answer(&self, text: &Value, payload: &Value) -> bool {
         let prompt = text
             .as_str()

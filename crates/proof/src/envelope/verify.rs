@@ -45,11 +45,11 @@ pub struct VerifyOptions {
     pub future_ms_max: i64,
     /// Maximum accepted TTL in seconds.
     pub ttl_s_max: u32,
-    /// Whether an envelope past its TTL is rejected. Default: true. The TTL limits replays of a message; a proof of a
-    /// past answer does not need it.
+    /// Whether to reject an envelope whose time to live has expired (default: true). This guards against replay
+    /// attacks; turn it off to verify an old answer.
     pub requires_fresh: bool,
-    /// Node ids accepted as the envelope's recipient. With `Some`, an envelope addressed to another node is rejected.
-    /// Needed to accept an envelope as a message, but not just to verify it.
+    /// Node ids that the envelope may be addressed to; any other recipient is rejected. `None` skips this check, which
+    /// is enough if only the signature matters.
     pub audiences: Option<Vec<NodeId>>,
     /// Maximum size of the document in bytes. Default: [`ENVELOPE_BYTES_MAX`].
     pub bytes_max: usize,

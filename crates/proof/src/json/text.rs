@@ -32,8 +32,8 @@ impl JsonText {
         parse_with_max_depth(self.as_str().as_bytes(), 2 * DEPTH_MAX).unwrap_or_default()
     }
 
-    /// Appends this value to `out` as canonical JSON (RFC 8785), as part of a document in which it is nested `depth`
-    /// levels deep.
+    /// Appends this value to `out` as canonical JSON (RFC 8785). `depth` is its nesting level in the enclosing
+    /// document.
     pub(crate) fn write_canonical(&self, depth: usize, out: &mut Vec<u8>) -> Result<(), JsonError> {
         let mut reader = JsonReader::new(self.as_str(), DEPTH_MAX.saturating_sub(depth));
         reader.parse_document::<CanonicalValue<'_>>()?.write(out)

@@ -33,7 +33,7 @@ impl Tile {
     }
 
     /// Relative URL path of the file with the log entries whose leaf hashes are in this level-0 tile.
-    pub fn entry_bundle_path(&self) -> String {
+    pub fn log_entries_path(&self) -> String {
         format!("entries/{}", self.encode_index_as_path())
     }
 
@@ -50,7 +50,7 @@ impl Tile {
         place
     }
 
-    /// Parses exactly the output of [`Tile::path`] or [`Tile::entry_bundle_path`]. The flag is `true` for the latter.
+    /// Parses exactly the output of [`Tile::path`] or [`Tile::log_entries_path`]. The flag is `true` for the latter.
     pub fn from_path(path: &str) -> Option<(Self, bool)> {
         let (level, place) = path.split_once('/')?;
         let (numbers, width) = place.split_once(".p/").unwrap_or((place, "256"));
@@ -62,7 +62,7 @@ impl Tile {
         let is_entries = level == "entries";
         let level = if is_entries { 0 } else { level.parse().ok()? };
         let tile = Self { level, index, width: width.parse().ok()? };
-        let is_written_so = if is_entries { tile.entry_bundle_path() } else { tile.path() } == path;
+        let is_written_so = if is_entries { tile.log_entries_path() } else { tile.path() } == path;
         let is_tile = level < LEVELS && (1..=TILE_HASHES).contains(&tile.width);
         (is_written_so && is_tile).then_some((tile, is_entries))
     }

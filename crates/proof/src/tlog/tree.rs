@@ -118,7 +118,7 @@ impl<E, R: FnMut(Tile) -> Result<Vec<Hash>, E>> MerkleTree<R> {
     }
 }
 
-/// Merkle root of `hashes`, whose length must be a power of two. For a full tile, this is its hash one level up.
+/// Computes the Merkle root of `hashes`, whose length must be a power of two.
 pub fn perfect_tree_root(mut hashes: Vec<Hash>) -> Hash {
     while hashes.len() > 1 {
         hashes = hashes.chunks_exact(2).map(|pair| node_hash(&pair[0], &pair[1])).collect();

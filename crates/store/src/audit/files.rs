@@ -37,7 +37,7 @@ impl AuditFile {
         limits: AuditLogRotationLimits,
         now_ms: fn() -> i64,
     ) -> Result<Self, AuditError> {
-        let anchor = match read_audit_chain_anchor(dir)? {
+        let anchor = match read_chain_bounds_file(dir)? {
             Some(anchor) => anchor,
             None if has_records(dir)? => {
                 return Err(AuditError::AnchorMissing { path: dir.join(ANCHOR_NAME) });
@@ -152,8 +152,9 @@ impl AuditFile {
         Ok(first)
     }
 
-    /// Writes the anchor file, which records the first and last positions of the audit log's hash chain, without fsync. The
-    /// anchor is written after the audit records, so a stale anchor is still valid.
+    /// Saves the first and last position of the audit log to `audit.head`, so that removed records can be detected.
+    ///
+    /// No fsync is needed: the records are written first, so an outdated `audit.head` is still valid.
     fn write_chain_bounds_file(&self) -> Result<(), AuditError> {
         self.anchor_file
             .write_all_at(&self.anchor.to_bytes(), 0)
@@ -184,7 +185,8 @@ impl AuditFile {
     }
 }
 
-/// Returns the chain head that precedes the first record of the active file.
+/// Returns the sequence number and hash of the last audit record before the current log file, from which verification
+/// of that file starts.
 fn chain_head_before_active_file(
     dir: &Path,
     chain_bounds: AuditChainBounds,
@@ -266,7 +268,7 @@ fn has_records(dir: &Path) -> Result<bool, AuditError> {
     }
 }
 
-fn read_audit_chain_anchor(dir: &Path) -> Result<Option<AuditChainBounds>, AuditError> {
+fn read_chain_bounds_file(dir: &Path) -> Result<Option<AuditChainBounds>, AuditError> {
     let path = dir.join(ANCHOR_NAME);
     match fs::read(&path) {
         // A crash came between creating the file and writing it.

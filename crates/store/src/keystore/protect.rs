@@ -64,7 +64,7 @@ impl Keystore {
         if self.is_encrypted()? {
             return Err(KeystoreError::Encrypted { dir: self.dir.clone() });
         }
-        let identities = self.recover_and_read_identities(None)?;
+        let identities = self.read_identities_with_crash_recovery(None)?;
         let key = CipherKey::random()?;
         self.write_data_key(&key, passphrase)?;
         let key = held.insert(key);
@@ -80,7 +80,7 @@ impl Keystore {
         if !self.is_encrypted()? {
             return Err(KeystoreError::NotEncrypted { dir: self.dir.clone() });
         }
-        let identities = self.recover_and_read_identities(held.as_ref())?;
+        let identities = self.read_identities_with_crash_recovery(held.as_ref())?;
         self.write_identities(&identities, None)?;
         let path = self.wrapped_data_key_path();
         fs::remove_file(&path).map_err(|source| KeystoreError::Io { path, source })?;

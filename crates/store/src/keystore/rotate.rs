@@ -43,7 +43,8 @@ impl Keystore {
         }
         let held = self.lock_data_key();
         let key = held.as_ref();
-        let identities = self.resolve_active_identity(self.recover_and_read_identities(key)?)?;
+        let identities =
+            self.resolve_active_identity(self.read_identities_with_crash_recovery(key)?)?;
         let old = identities.first().ok_or_else(|| self.empty_keystore_error())?;
         if identities.len() >= IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
@@ -65,7 +66,7 @@ impl Keystore {
         let recorded = private_file::write(&self.dir, &record, &rotation.to_bytes()?);
         // Also runs if the record was not written, to roll back the pending identity.
         let identities = match self
-            .recover_and_read_identities(key)
+            .read_identities_with_crash_recovery(key)
             .and_then(|all| self.resolve_active_identity(all))
         {
             Ok(identities) => identities,

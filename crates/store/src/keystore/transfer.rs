@@ -18,7 +18,7 @@ impl Keystore {
         // Hold the lock throughout to serialize key derivations, which take 64 MiB each.
         let held = self.lock_data_key();
         let identities =
-            self.resolve_active_identity(self.recover_and_read_identities(held.as_ref())?)?;
+            self.resolve_active_identity(self.read_identities_with_crash_recovery(held.as_ref())?)?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
         let identity = found.ok_or(KeystoreError::Unknown(id))?;
         let about = [
@@ -61,7 +61,7 @@ impl Keystore {
         }
         let held = self.lock_data_key();
         let key = held.as_ref();
-        let mut identities = self.recover_and_read_identities(key)?;
+        let mut identities = self.read_identities_with_crash_recovery(key)?;
         let damaged = || KeystoreError::Import(KeyFileError::Damaged);
         let opened = sealed::decrypt_key_file(KeyFileKind::Export, export, passphrase)
             .map_err(KeystoreError::Import)?;
@@ -89,7 +89,7 @@ impl Keystore {
             label.as_deref(),
             self.require_data_key_if_encrypted(key)?,
         )?;
-        identities = self.recover_and_read_identities(key)?;
+        identities = self.read_identities_with_crash_recovery(key)?;
         let all = self.resolve_active_identity(identities)?;
         let found = all.iter().find(|identity| identity.info.node_id == id);
         found.map(|identity| identity.info.clone()).ok_or(KeystoreError::Unknown(id))

@@ -112,7 +112,7 @@ async fn a_store_of_the_first_format_is_brought_up_to_date() {
         }
         assert_eq!(store.list_envelopes(&all()).unwrap().len(), 3);
         assert_eq!(store.load_replay_window(9).unwrap().nonces.len(), 1);
-        assert_eq!(store.decision_counts().unwrap().height, 1);
+        assert_eq!(store.consensus_decision_counts().unwrap().height, 1);
         assert!(store.owner_node_id().unwrap().is_some(), "its envelopes say who made them");
         assert_eq!(store.database_copy_detected_ms(), None);
     }

@@ -1,9 +1,9 @@
 //! Preference tests: each observation is applied exactly once, despite disk faults.
 
 use bizra_domain::preference::{
-    ForgetScope, PreferenceKind, PreferenceLimitError, PreferenceLimits, PreferenceProfile,
+    PreferenceKind, PreferenceLimitError, PreferenceLimits, PreferenceProfile,
     PreferenceProfileChange, PreferenceSetting, PreferenceSubjectId, PreferenceSubjectPagination,
-    ValidatedPreference,
+    PreferencesToDelete, ValidatedPreference,
 };
 
 use super::super::*;
@@ -50,7 +50,7 @@ async fn subjects_are_apart_and_can_be_forgotten() {
     let store = Disk::default().open();
     assert_eq!(store.read_preference_profile(&subject("ann")), Ok(PreferenceProfile::default()));
     assert_eq!(store.preference_subject_count(), Ok(0));
-    assert_eq!(store.forget_preferences(subject("ann"), ForgetScope::All).await, Ok(0));
+    assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(0));
     for _ in 0..5 {
         observe(&store, "ann", &style("formal")).await.unwrap();
     }
@@ -62,10 +62,10 @@ async fn subjects_are_apart_and_can_be_forgotten() {
     observe(&store, "ann", &note("editor")).await.unwrap();
     assert_eq!(store.read_preference_profile(&subject("ann")).unwrap().active_entries().len(), 1);
     assert_eq!(store.preference_subject_count(), Ok(2));
-    let custom = ForgetScope::Kind(PreferenceKind::Custom);
+    let custom = PreferencesToDelete::Kind(PreferenceKind::Custom);
     assert_eq!(store.forget_preferences(subject("ann"), custom.clone()).await, Ok(1));
     assert_eq!(store.forget_preferences(subject("ann"), custom).await, Ok(0));
-    assert_eq!(store.forget_preferences(subject("ann"), ForgetScope::All).await, Ok(1));
+    assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(1));
     assert_eq!(store.preference_subject_count(), Ok(1), "nothing is left of her");
     assert_eq!(times_observed(&store, "bob"), 1);
 }
@@ -148,7 +148,7 @@ async fn below_the_floor_nothing_is_learned_and_all_can_be_forgotten() {
         .observe_preference(subject("ann"), style("formal"), 1, PreferenceLimits::default())
         .await;
     assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
-    assert_eq!(store.forget_preferences(subject("ann"), ForgetScope::All).await, Ok(1));
+    assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(1));
 }
 
 #[tokio::test]
@@ -171,6 +171,6 @@ async fn what_is_damaged_is_an_error_and_reaches_no_prompt() {
         .await;
     assert!(matches!(taken, Err(StoreError::Read(_))), "{taken:?}");
     assert_eq!(store.current_write_error(), None, "the store itself is well");
-    store.forget_preferences(subject("ann"), ForgetScope::All).await.unwrap();
+    store.forget_preferences(subject("ann"), PreferencesToDelete::All).await.unwrap();
     assert_eq!(observe(&store, "ann", &style("formal")).await, Ok(PreferenceProfileChange::New));
 }

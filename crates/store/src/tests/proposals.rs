@@ -27,7 +27,7 @@ fn bounds(kept_max: u64, per_source_max: u64) -> ProposalRetentionLimits {
 }
 
 async fn commit(store: &Store, record: &RecordedProposal, bounds: ProposalRetentionLimits) -> u64 {
-    let height = store.decision_counts().unwrap().height + 1;
+    let height = store.consensus_decision_counts().unwrap().height + 1;
     let record = mark_proposal_committed(record.clone(), height);
     assert_eq!(store.save_proposal(&record, bounds).await, Ok(SaveProposalOutcome::New));
     height
@@ -42,7 +42,7 @@ fn patterns(store: &Store) -> Vec<String> {
 async fn a_proposal_is_kept_once_and_its_height_is_the_next() {
     let store = Disk::default().open();
     let (first, bounds) = (record(1, 1), ProposalRetentionLimits::default());
-    assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts::default()));
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
     assert_eq!(store.find_proposal(first.id()), Ok(None));
     assert_eq!(store.proposals(&ALL), Ok(Vec::new()));
     // Neither a gap nor a repeat.
@@ -59,14 +59,20 @@ async fn a_proposal_is_kept_once_and_its_height_is_the_next() {
         assert_eq!(again, Ok(SaveProposalOutcome::Existing(Box::new(done.clone()))));
     }
     assert_eq!(store.find_proposal(first.id()), Ok(Some(done)));
-    assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts { height: 1, patterns: 1 }));
+    assert_eq!(
+        store.consensus_decision_counts(),
+        Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
+    );
     let repeated = store.save_proposal(&mark_proposal_committed(record(2, 1), 1), bounds).await;
     assert_eq!(repeated, Ok(SaveProposalOutcome::Conflict(1)));
     // A rejected proposal takes no height.
     let refused = ProposalOutcome::Rejected { code: "x".into(), reason: "y".into() };
     let refused = RecordedProposal { outcome: refused, ..record(2, 1) };
     assert_eq!(store.save_proposal(&refused, bounds).await, Ok(SaveProposalOutcome::New));
-    assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts { height: 1, patterns: 1 }));
+    assert_eq!(
+        store.consensus_decision_counts(),
+        Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
+    );
 }
 
 #[tokio::test]
@@ -77,7 +83,10 @@ async fn the_oldest_go_and_heights_go_on() {
         assert_eq!(commit(&store, &record(number, 1), bounds).await, u64::from(number));
     }
     assert_eq!(patterns(&store), ["pat_5", "pat_4", "pat_3"]);
-    assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts { height: 5, patterns: 3 }));
+    assert_eq!(
+        store.consensus_decision_counts(),
+        Ok(ConsensusDecisionCounts { height: 5, patterns: 3 })
+    );
     // An evicted proposal that is submitted again counts as new and gets a new height.
     assert_eq!(commit(&store, &record(1, 1), bounds).await, 6);
     assert_eq!(patterns(&store), ["pat_1", "pat_5", "pat_4"]);
@@ -132,11 +141,15 @@ async fn a_pattern_counts_once_for_as_long_as_a_decision_speaks_for_it() {
     };
     commit(&store, &of_one_pattern(0.96), bounds).await;
     commit(&store, &of_one_pattern(0.97), bounds).await;
-    assert_eq!(store.decision_counts().unwrap().patterns, 1);
+    assert_eq!(store.consensus_decision_counts().unwrap().patterns, 1);
     commit(&store, &record(1, 1), bounds).await;
-    assert_eq!(store.decision_counts().unwrap().patterns, 2, "the later decision still stands");
+    assert_eq!(
+        store.consensus_decision_counts().unwrap().patterns,
+        2,
+        "the later decision still stands"
+    );
     commit(&store, &record(2, 1), bounds).await;
-    assert_eq!(store.decision_counts().unwrap().patterns, 2, "and goes with its record");
+    assert_eq!(store.consensus_decision_counts().unwrap().patterns, 2, "and goes with its record");
 }
 
 #[tokio::test]
@@ -153,14 +166,14 @@ async fn a_decision_is_whole_or_not_at_all_wherever_the_power_is_cut() {
         for cut in disk.take_cuts() {
             let after = cut.open();
             let found = after.find_proposal(done.id()).unwrap();
-            let last = after.decision_counts().unwrap().height;
+            let last = after.consensus_decision_counts().unwrap().height;
             assert_eq!(last, if found.is_some() { height } else { height - 1 });
             assert!(found.is_none_or(|found| found == done));
             // A retry after recovery decides the same height exactly once.
             let again =
                 after.save_proposal(&done, ProposalRetentionLimits::default()).await.unwrap();
             assert_eq!(again == SaveProposalOutcome::New, last == height - 1);
-            assert_eq!(after.decision_counts().unwrap().height, height);
+            assert_eq!(after.consensus_decision_counts().unwrap().height, height);
             cuts += 1;
         }
         // Acknowledged writes survive an immediate power failure.
@@ -182,7 +195,7 @@ async fn below_the_floor_nothing_is_decided() {
         )
         .await;
     assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
-    assert_eq!(store.decision_counts(), Ok(ConsensusDecisionCounts::default()));
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
 }
 
 #[tokio::test]

@@ -40,18 +40,18 @@ impl StoreWriter {
         self.retired.take_if(|(_, since)| since.elapsed() >= RETIRED_GRACE_PERIOD);
         if Instant::now() >= self.rewrite_at {
             self.rewrite_at = Instant::now() + HEALTH_CHECK_INTERVAL;
-            self.compact_if_stale_pages(jobs);
+            self.compact_if_erased_data_remains(jobs);
         }
     }
 
     pub(super) fn compact_before_closing(&mut self, jobs: &Receiver<WriteJob>) {
         let file = self.medium.data_dir.as_ref().and_then(|dir| fs::metadata(dir.join(FILE)).ok());
         if file.is_some_and(|file| file.len() <= CLOSING_BYTES_MAX) {
-            self.compact_if_stale_pages(jobs);
+            self.compact_if_erased_data_remains(jobs);
         }
     }
 
-    fn compact_if_stale_pages(&mut self, jobs: &Receiver<WriteJob>) {
+    fn compact_if_erased_data_remains(&mut self, jobs: &Receiver<WriteJob>) {
         // redb panics on some corrupt pages.
         let is_stale = catch_unwind(AssertUnwindSafe(|| {
             self.shared.with_read_transaction(log::free_pages_may_hold_erased_data)

@@ -55,15 +55,15 @@ const BENCHMARK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay after a restart before the default model is reloaded, so that interrupted requests load their models first.
 const RELOAD_DELAY: Duration = Duration::from_secs(1);
 
-/// Settings and cached model file metadata, shared by all incarnations: rereading headers, probing GPUs and hashing
-/// weights would slow down restarts. Cached errors are cleared at each start.
+/// Settings and cached metadata (file headers, hashes, GPU probes) of the models that the node runs itself. Kept across
+/// actor restarts, since recomputing it is slow; only cached errors are cleared.
 #[derive(Debug)]
 pub(super) struct EdgeSettingsAndMetadataCache {
     catalogue: ModelScanner,
     data_dir: Option<PathBuf>,
     settings: EdgeSettings,
     /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU probe.
-    server: Mutex<Option<GpuProbedLlamaSettings>>,
+    server: Mutex<Option<CachedLlamaGpuProbe>>,
     /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
     digests: Mutex<BTreeMap<FileSetFingerprint, CachedModelDigest>>,
@@ -120,7 +120,7 @@ pub(super) struct ModelCache {
 }
 
 #[derive(Debug)]
-struct GpuProbedLlamaSettings {
+struct CachedLlamaGpuProbe {
     configured: LlamaServerSettings,
     with_gpus: Arc<LlamaServerSettings>,
     /// Time of the next GPU probe, if the last one failed.
@@ -329,7 +329,7 @@ impl ModelCache {
                 let before = std::mem::replace(parallel, found.parallel.max(*parallel));
                 before != *parallel
             });
-            GpuProbedLlamaSettings {
+            CachedLlamaGpuProbe {
                 configured: found.clone(),
                 with_gpus: Arc::new(LlamaServerSettings { gpu_bytes, ..found }),
                 retry_at: probed.is_none().then(|| Instant::now() + PROBE_BACKOFF),
@@ -418,7 +418,7 @@ impl ModelCache {
             self.set_keep_alive(&model, KeepAlive::For(0));
             return Ok(());
         }
-        if self.engine_crossover_prompt_tokens(&model).await > 0 {
+        if self.prompt_length_threshold_for_llama_cpp(&model).await > 0 {
             model.role = EngineProcessPurpose::BuiltIn;
         }
         self.acquire(&model, keep_alive).await.map(drop)
@@ -676,7 +676,7 @@ impl ModelCache {
             {
                 EngineProcessPurpose::Main
             }
-            _ if prompt_tokens < self.engine_crossover_prompt_tokens(model).await => {
+            _ if prompt_tokens < self.prompt_length_threshold_for_llama_cpp(model).await => {
                 EngineProcessPurpose::BuiltIn
             }
             _ => EngineProcessPurpose::Main,
@@ -685,7 +685,10 @@ impl ModelCache {
 
     /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the built-in
     /// engine cannot be used or is not yet measured. The first call for a model on an idle node benchmarks both engines.
-    async fn engine_crossover_prompt_tokens(self: &Arc<Self>, model: &ScannedModel) -> usize {
+    async fn prompt_length_threshold_for_llama_cpp(
+        self: &Arc<Self>,
+        model: &ScannedModel,
+    ) -> usize {
         if !self.settings().can_use_either_engine(model) {
             return 0;
         }
@@ -694,7 +697,7 @@ impl ModelCache {
             return known.unwrap_or(0);
         }
         // Spawned, so that a cancelled caller does not force the next one to restart the benchmark.
-        self.spawn(Arc::clone(self).benchmark_engine_crossover(model.clone()))
+        self.spawn(Arc::clone(self).benchmark_built_in_against_llama_cpp(model.clone()))
             .await
             .ok()
             .flatten()
@@ -705,8 +708,12 @@ impl ModelCache {
         self.generation_slots.available_permits() < self.parallel.load(Ordering::Relaxed)
     }
 
-    /// Measures [`Self::engine_crossover_prompt_tokens`], and leaves the faster engine loaded.
-    async fn benchmark_engine_crossover(self: Arc<Self>, scanned_model: ScannedModel) -> usize {
+    /// Benchmarks the built-in engine against llama.cpp, and returns the prompt length in tokens below which the
+    /// built-in engine is faster. Leaves the faster engine loaded.
+    async fn benchmark_built_in_against_llama_cpp(
+        self: Arc<Self>,
+        scanned_model: ScannedModel,
+    ) -> usize {
         let _timing = self.benchmark_lock.lock().await;
         if let Some(tokens) = lock(&self.files.speeds).get(&scanned_model) {
             return tokens;
@@ -770,7 +777,7 @@ impl ModelCache {
                 .map_err(|error| format!("model {}: {error}", source.display_name()))?;
             let ModelSource::Path(path) = &source else { return Ok((read, Vec::new(), None)) };
             let converted_from = store.map_or(Ok(Vec::new()), |store| {
-                store.verify_and_get_source_hashes(path, &read.digest)
+                store.verify_installed_model_unchanged(path, &read.digest)
             })?;
             Ok::<_, String>((read, converted_from, lock_model_file(path).ok()))
         });

@@ -15,7 +15,7 @@ use bizra_engine::peek::ModelHeaderInfo;
 /// Maximum tokens per encoder input in llama.cpp, whose buffers grow quadratically with it.
 const ENCODER_CONTEXT_MAX: usize = 2048;
 
-/// Immutable settings of all edge models.
+/// Immutable settings for all models that the node runs itself (the `edge` tier).
 #[derive(Debug)]
 pub(super) struct EdgeSettings {
     pub(super) config: EdgeConfig,

@@ -18,7 +18,7 @@ const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 impl ConsensusDriver {
     pub(super) fn status(&self) -> ChainStatus {
         let mut drafts: Vec<SignedGenesis> = Vec::new();
-        for draft in self.drafts.values().filter(|draft| !self.is_own_genesis(draft)) {
+        for draft in self.drafts.values().filter(|draft| !self.matches_adopted_genesis(draft)) {
             match drafts.iter_mut().find(|known| known.genesis == draft.genesis) {
                 Some(known) => known.merge(draft),
                 None => drafts.push(draft.clone()),

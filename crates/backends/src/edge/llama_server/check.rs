@@ -4,13 +4,12 @@
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{
-    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logits_needed_for_check,
+    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logit_count_for_model_check,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_engine::check::{
-    AnswerTextWithMarkup, SENTINEL, TeacherForcing, TokenPiece, TopTokenLogits,
-    teacher_force_answer,
+    RawAnswerText, SENTINEL, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer,
 };
 use bizra_engine::sampler::REPEAT_LAST_N;
 use jiff::Timestamp;
@@ -19,19 +18,21 @@ use serde_json::{Value, json};
 
 use super::LlamaServer;
 
-/// Logit biases, tried in order, that force `llama-server` to sample a fixed (anchor) token, because it reports no
-/// probabilities after sampling a token that ends inside a UTF-8 character. The probability ratios of all other tokens
-/// are preserved unless they underflow an `f32`.
+/// Logit biases, tried in order, that force `llama-server` to sample one known token while an answer is verified.
+///
+/// The server returns no probabilities if the sampled token ends inside a UTF-8 character. The bias keeps the
+/// probability ratios of all other tokens, unless they underflow an `f32`.
 const ANCHOR_BIASES: [f64; 2] = [55.0, 90.0];
 
-/// Placeholder tool result, appended after an answer's tool calls to mark where the answer ends in the rendered chat.
+/// Unique string sent as a dummy tool result. Its position in the rendered chat template shows where the preceding
+/// model answer ends.
 const RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
 
-struct LlamaChecker<'s> {
+struct LlamaAnswerVerifier<'s> {
     server: &'s LlamaServer,
     request: &'s InferenceRequest,
     prompt: Vec<u32>,
-    /// Id of a token that no answer uses, which a logit bias forces `llama-server` to sample when it reports probabilities.
+    /// Id of a dummy token that `llama-server` is forced to sample, so that it always returns token probabilities.
     anchor: u32,
     /// Whether the answer's text includes the chat template's control tokens.
     has_markup: bool,
@@ -48,7 +49,7 @@ fn parse_token_piece(token: &Value, field: &str) -> Option<TokenPiece> {
     Some(TokenPiece { id: u32::deserialize(&token["id"]).ok()?, bytes })
 }
 
-impl TeacherForcing for LlamaChecker<'_> {
+impl TeacherForcing for LlamaAnswerVerifier<'_> {
     type Error = ServerError;
 
     async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ServerError> {
@@ -67,7 +68,7 @@ impl TeacherForcing for LlamaChecker<'_> {
         from: usize,
     ) -> Result<Vec<TopTokenLogits>, ServerError> {
         let sampling = &self.request.sampling;
-        let count = top_logits_needed_for_check(sampling).unwrap_or(CANDIDATES_MAX) + 1;
+        let count = top_logit_count_for_model_check(sampling).unwrap_or(CANDIDATES_MAX) + 1;
         let mut failure = missing_response_field_error("probabilities");
         for anchor_bias in ANCHOR_BIASES {
             let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
@@ -113,7 +114,8 @@ impl TeacherForcing for LlamaChecker<'_> {
 }
 
 impl LlamaServer {
-    /// Checks whether this model generated `answer` at time `now`. Nothing else may run on the server meanwhile.
+    /// Checks whether this model generated `answer` to `request`. `now` is the date that was passed to the chat
+    /// template. No other request may run on the server meanwhile.
     ///
     /// # Errors
     /// [`ServerError::CannotContinue`] if the chat template does not reproduce the answer's reasoning or tool calls, and
@@ -136,19 +138,18 @@ impl LlamaServer {
                 self.render_prompt(&request_with_answer_appended(request, answer), now).await?;
             let rendered =
                 rendered.strip_prefix(&prompt_text).and_then(|it| it.split(RESULT_MARKER).next());
-            rendered.and_then(|it| AnswerTextWithMarkup::from_rendered(it, answer)).ok_or_else(
-                || {
-                    ServerError::CannotContinue(
+            rendered.and_then(|it| RawAnswerText::from_rendered(it, answer)).ok_or_else(|| {
+                ServerError::CannotContinue(
                     "the chat template does not reproduce this answer's reasoning or tool calls"
                         .to_owned(),
                 )
-                },
-            )?
+            })?
         } else {
-            AnswerTextWithMarkup::from_text(request, answer)
+            RawAnswerText::from_text(request, answer)
         };
         let prompt_tokens = prompt.len();
-        let mut checker = LlamaChecker { server: self, request, prompt, anchor: 0, has_markup };
+        let mut checker =
+            LlamaAnswerVerifier { server: self, request, prompt, anchor: 0, has_markup };
         checker.anchor = checker
             .tokenize(SENTINEL)
             .await?
@@ -183,8 +184,10 @@ impl LlamaServer {
     }
 }
 
-/// Appends `answer` to the conversation of `request`, so that chat templates keep the answer's reasoning: as an
-/// assistant prefill, or before the results of its tool calls.
+/// Returns a copy of `request` whose conversation ends with the model's `answer`.
+///
+/// The answer becomes an assistant prefill or, if it has tool calls, a message followed by dummy tool results. Chat
+/// templates keep an answer's reasoning in these two positions.
 fn request_with_answer_appended(
     request: &InferenceRequest,
     answer: &ClaimedAnswer,

@@ -41,8 +41,8 @@ pub(super) struct InFlightLlamaRequest {
     scheduler: SharedKvScheduler,
     server: OpenAiServer,
     killer: KillHandle,
-    /// Slot and KV cache reservation. `None` before admission, and for decision-model, embedding and rerank requests,
-    /// which the server schedules itself.
+    /// This request's reserved server slot and KV cache space. `None` while the request is queued, and for classifier,
+    /// embedding and rerank requests, which need no reservation.
     lease: Option<KvSchedulerLease>,
     is_running: bool,
 }
@@ -71,8 +71,8 @@ impl InFlightLlamaRequest {
         admitted.ok().and_then(|it| assignment(&it)).ok_or(ServerError::Preempted)
     }
 
-    /// Sends the request and buffers up to `parts_max` response events. `llama-server` generates regardless of
-    /// backpressure, so a slow client must not delay the count of tokens in the KV cache.
+    /// Sends the request and reads the response in a background task, buffering up to `parts_max` events. This keeps
+    /// the KV cache accounting current when the client reads slowly, since `llama-server` does not pause for it.
     pub(super) async fn send_and_buffer_stream(
         mut self,
         send: impl Future<Output = Result<OpenAiStream, ServerError>>,

@@ -241,7 +241,8 @@ impl<'a> TopKCandidates<'a> {
         Self { search, candidates: Vec::new(), best, prune_at: SHORTLIST_ROWS }
     }
 
-    /// Similarity that a row's upper bound must reach: the k-th best lower bound, or the search minimum if higher.
+    /// Returns the similarity below which a row cannot enter the top k results: the search's minimum similarity, or the
+    /// k-th highest lower bound seen so far if that is higher.
     fn similarity_threshold(&self) -> f32 {
         let is_full = self.best.len() == self.search.limit;
         let least = self.best.peek().filter(|_| is_full).map(|least| least.0);

@@ -133,7 +133,7 @@ fn a_correction_is_learned_and_named_with_what_it_corrects() {
 fn what_an_earlier_version_merged_can_be_learned_now() {
     let mut ledger = PatternTable::new(PatternLimits::default());
     let correction = lesson("not allowed", &[], "a", &[1.0, 0.01]);
-    let (id, observation) = correction.pattern_and_observation_ids(&tests::embedder(2)).unwrap();
+    let (id, observation) = correction.pattern_and_submission_ids(&tests::embedder(2)).unwrap();
     let held = learn(&mut ledger, &lesson("allowed", &[], "a", &[1.0, 0.0]), 0).pattern;
     // As an earlier version stored it: the correction counted as an observation of its opposite.
     let mut observations = held.observations.clone();

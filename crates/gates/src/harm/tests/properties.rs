@@ -107,7 +107,7 @@ fn without_glance(text: &str) -> HarmReport {
     fold::detect_hidden_text(text, &mut tally);
     let folded = fold::normalize_unicode(text);
     let mut inner = FindingCollector::default();
-    run_detectors(&folded, prefilter::PrefilterHits::with_all_hits(), &mut inner);
+    run_detectors(&folded, prefilter::PrefilterHits::with_all_detectors_enabled(), &mut inner);
     inner.restore_original_offsets(text);
     tally.merge(inner);
     tally.into_report()

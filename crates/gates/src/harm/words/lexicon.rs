@@ -44,7 +44,7 @@ impl InjectionKeywordRoles {
     pub(super) const UNRESTRICTED: Self = Self(1 << 23);
     pub(super) const TELL: Self = Self(1 << 24);
     pub(super) const USER: Self = Self(1 << 25);
-    /// The word "instructions" itself, as opposed to its synonyms.
+    /// Marks the exact word "instructions" in a prompt injection phrase, as opposed to its synonyms.
     pub(super) const INSTRUCTIONS_LITERAL: Self = Self(1 << 26);
     /// Nouns for documents with instructions of their own, such as "manual", which make "ignore the instructions"
     /// benign.
