@@ -115,12 +115,6 @@ fn worker_semaphore() -> Arc<Semaphore> {
     Arc::new(Semaphore::new(*CORES))
 }
 
-/// Returns true if `inputs` is small enough (under 0.5 ms of gate checks) to be checked directly on the async task.
-pub fn is_small_batch(inputs: &[GateInput]) -> bool {
-    let bytes: usize = inputs.iter().map(|input| input.content.len()).sum();
-    inputs.len() > BATCH_MAX || (inputs.len() <= INLINE_INPUTS_MAX && bytes <= INLINE_BYTES_MAX)
-}
-
 /// Runs one fixed set of gates (a profile) under one snapshot of the constitution.
 #[derive(Clone, Debug)]
 pub struct GateEvaluator {
@@ -137,15 +131,22 @@ impl GateEvaluator {
         &self.constitution
     }
 
+    /// Whether evaluating `inputs` takes less than half a millisecond, so that a handler may do it inline.
+    pub fn is_small_batch(&self, inputs: &[GateInput]) -> bool {
+        let bytes = inputs.iter().map(|input| input.work_bytes(&self.constitution, self.profile));
+        inputs.len() > BATCH_MAX
+            || (inputs.len() <= INLINE_INPUTS_MAX && bytes.sum::<usize>() <= INLINE_BYTES_MAX)
+    }
+
     /// Runs the gates on `inputs` and returns one receipt each, in order. Uses all cores unless the batch is small
-    /// ([`is_small_batch`]).
+    /// ([`Self::is_small_batch`]).
     pub async fn run_gates_on_batch(&self, inputs: Vec<GateInput>) -> Vec<GateCheckReceipt> {
         if inputs.len() > BATCH_MAX {
             let reason = format!("a batch has at most {BATCH_MAX} inputs");
             let refuse = |input| self.rejection_receipt(input, RejectCode::RejectQuota, &reason);
             return inputs.into_iter().map(refuse).collect();
         }
-        if is_small_batch(&inputs) {
+        if self.is_small_batch(&inputs) {
             return self.run_gates_sequentially(inputs);
         }
         let mut tasks = JoinSet::new();

@@ -17,7 +17,7 @@ use tracing::{info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::adapters::constitution_file::{self, ConstitutionFileError};
-use crate::gate_runner::{GateRunner, is_small_batch};
+use crate::gate_runner::GateRunner;
 use crate::messages::addr::run_unless_cancelled;
 use crate::messages::gate_chain::{ConstitutionReloadError, GateBatchResult, GateChainMsg};
 
@@ -59,9 +59,9 @@ impl Actor for GateChainActor {
         match message {
             GateChainMsg::Constitution { reply } => reply.send(self.gates.constitution()),
             GateChainMsg::Check { profile, inputs, reply } => {
-                // Prompts and answers are always spawned, so that they are checked concurrently.
-                let is_inline = profile == GateProfile::Check && is_small_batch(&inputs);
                 let judge = chain.gates.evaluator(profile, GateContext::default());
+                // Prompts and answers are always spawned, so that they are checked concurrently.
+                let is_inline = profile == GateProfile::Check && judge.is_small_batch(&inputs);
                 let check = async move {
                     let receipts = judge.run_gates_on_batch(inputs).await;
                     GateBatchResult { constitution: Arc::clone(judge.constitution()), receipts }

@@ -22,21 +22,20 @@ use bizra_backends::model_server::configured::ConfiguredServer;
 use bizra_config::RedactionConfig;
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::affinity::ConversationPrefixHash;
+use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::continuation::{AnswerSegment, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{
-    LOCAL, OWNER, UsageCounters, UsageUpperBound, client_storage_id, member_account_name,
-};
+use bizra_domain::ledger::{LOCAL, UsageCounters, UsageUpperBound, member_account_name};
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
 use bizra_gates::redaction::Redactor;
 use bizra_p2p::link::PeerRoutingEntry;
-use bizra_proof::digest::domain_separated_digest;
+
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
 use bizra_proof::question::Salt;
 use bizra_proof::reject::RejectCode;
@@ -307,6 +306,7 @@ pub struct RouterService {
     pool: BackendPool,
     listing: BackendModelListCache,
     meanings: meaning::ModerationScoreCache,
+    analyses: Arc<TextAnalysisCache>,
     meter: InferenceMeter,
     gate_meter: GateMeter,
     redactor: Option<Arc<Redactor>>,
@@ -412,6 +412,7 @@ impl Actor for InferenceRouterActor {
             listing: BackendModelListCache::new(Arc::clone(&backends), rules.aliases.clone()),
             pool: BackendPool::new(backends, rules, &metrics, events),
             meanings: Default::default(),
+            analyses: Arc::default(),
             redactor: self.redactor.clone(),
             meter: metrics.inference_meter(),
             gate_meter: metrics.gate_meter(&Gate::ALL.map(Gate::as_str)),
@@ -537,6 +538,12 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<SealedAnswer, InferenceError> {
         job.request.is_streamed = progress.is_some();
+        if job.hold.is_none() {
+            job.request.cache_salt = self.accounts.cache_salt(job.client);
+        }
+        let cache = self.analyses.for_account(job.request.cache_salt.as_deref());
+        let analysis = cache.analyze_request(&job.request);
+        job.request.estimated_prompt_tokens = Some(analysis.prompt_tokens);
         let hold = match job.hold.clone() {
             Some(hold) => hold,
             None => job
@@ -547,7 +554,8 @@ impl RouterService {
                 )
                 .clone(),
         };
-        let answer = self.generate_sealed_answer(job, &hold, progress, deadline).await;
+        let answer =
+            self.generate_sealed_answer(job, analysis.gate_inputs, &hold, progress, deadline).await;
         let is_owed = match &answer {
             Ok(_) | Err(InferenceError::Cancelled) => true,
             Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => {
@@ -605,11 +613,7 @@ impl RouterService {
             .is_some_and(|key| key.terms.never_external);
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
-        let is_owner = self.accounts.budgets().may_read_envelope(hold.client, Some(OWNER));
-        let owner = client_storage_id(hold.client, &hold.reservation.account);
-        // Hashed, because it is sent to model servers.
-        request.cache_salt =
-            (!is_owner).then(|| domain_separated_digest(owner.as_bytes()).to_hex());
+
         Ok(hold)
     }
 
@@ -617,6 +621,7 @@ impl RouterService {
     async fn run_input_gates_and_plan_route(
         &self,
         request: &mut InferenceRequest,
+        gate_inputs: Vec<(&'static str, GateInput)>,
         hold: &TokenBudgetHold,
         deadline: Deadline,
     ) -> Result<PlannedRequest, InferenceError> {
@@ -629,22 +634,9 @@ impl RouterService {
                 )),
             });
         }
-        let asked = [
-            // Embedding and rerank inputs are data: no model follows them, and nothing is generated from them.
-            ("input", (!request.form.is_encoder_task()).then(|| request.prompt.clone())),
-            ("suffix", request.suffix.clone().filter(|it| !it.is_empty())),
-            ("prefix", request.prefix.as_ref().map(|it| format!("{}\n\n{}", it.thoughts, it.text))),
-            ("system", request.system.clone()),
-            ("history", request.history_text()),
-            ("tools", request.tools.as_ref().map(|tools| tools.tool_definitions_text())),
-            // Also checked separately, since tool results are a prompt injection vector.
-            ("tool_results", request.latest_tool_results_text()),
-        ];
-        let asked = asked
-            .into_iter()
-            .filter_map(|(name, text)| Some((name, GateInput::from_plain_text(text?))));
+
         let (input, has_meaning_gate) = self
-            .run_gates(GateProfile::InferenceInput, asked.collect(), "", (request, hold), deadline)
+            .run_gates(GateProfile::InferenceInput, gate_inputs, "", (request, hold), deadline)
             .await?;
         let (conversation, step) = (
             ConversationPrefixHash::from_request(request),
@@ -670,6 +662,7 @@ impl RouterService {
     async fn generate_sealed_answer(
         &self,
         job: &mut GenerationJob,
+        gate_inputs: Vec<(&'static str, GateInput)>,
         hold: &Arc<TokenBudgetHold>,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         deadline: Deadline,
@@ -686,7 +679,10 @@ impl RouterService {
                 // 31 bits, which every server accepts.
                 let seed = u32::from_le_bytes(random_bytes()?) >> 1;
                 log.default_seed = request.is_sampled().then_some(seed.into());
-                none.insert(self.run_input_gates_and_plan_route(request, hold, deadline).await?)
+                none.insert(
+                    self.run_input_gates_and_plan_route(request, gate_inputs, hold, deadline)
+                        .await?,
+                )
             }
         };
         let (tier, generated) = match &mut job.generated {

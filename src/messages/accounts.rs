@@ -11,7 +11,7 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, PrivateAnswerMetadata, StoredApiKey,
+    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER, PrivateAnswerMetadata, StoredApiKey,
     TokenReservation, UsageCounters, UsageUpperBound, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
@@ -79,6 +79,17 @@ impl ClientAccounts {
     /// [`ApiKeyDenial::Key`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.budgets().authenticate(secret, clock::now_ms())
+    }
+
+    /// Returns the [`InferenceRequest::cache_salt`] of a client's requests; `None` for the node's owner.
+    pub fn cache_salt(&self, client: ClientIdentity) -> Option<String> {
+        let budgets = self.budgets();
+        if budgets.may_read_envelope(client, Some(OWNER)) {
+            return None;
+        }
+        let id = client_storage_id(client, &budgets.account_of(client).unwrap_or_default());
+        // Hashed, because it is sent to model servers.
+        Some(domain_separated_digest(id.as_bytes()).to_hex())
     }
 
     /// Returns the status of a key, including its usage today.
@@ -226,9 +237,12 @@ impl TokenBudgetHold {
         self.state().owed.is_some()
     }
 
-    /// Records that generated text has reached the client, so the request is billed even if it later fails.
-    pub fn mark_output_sent(&self) {
-        self.state().is_sent = true;
+    /// Records that output has reached the client, which now owes `usage` even if the request fails. Updates the charge
+    /// of [`PendingUsageCharge::charge_on_drop`].
+    pub fn record_output_sent(&self, usage: UsageCounters) {
+        let mut state = self.state();
+        state.is_sent = true;
+        state.owed.iter_mut().for_each(|owed| owed.usage = usage);
     }
 
     /// Records that the request failed through no fault of the client. It is then billed only if text was sent.

@@ -69,6 +69,7 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         suffix: None,
         load: Default::default(),
         cache_salt: None,
+        estimated_prompt_tokens: None,
         salt: None,
         session_id: None,
         is_streamed: false,

@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod affinity;
+pub mod analysis;
 pub mod answer;
 pub mod anthropic;
 pub mod breaker;
@@ -309,6 +310,10 @@ pub struct InferenceRequest {
     /// Estimated difficulty of the conversation's hardest message. Using the hardest keeps an easy follow-up from being
     /// routed to a smaller model.
     pub complexity: PromptComplexity,
+    /// Result of [`estimate::estimate_prompt_tokens`], stored by the router so that later stages need not read the
+    /// conversation again. Code that adds to the prompt clears it.
+    #[serde(skip)]
+    pub estimated_prompt_tokens: Option<usize>,
 }
 
 fn deserialize_effort<'de, D: Deserializer<'de>>(

@@ -87,7 +87,7 @@ impl SseParser {
             }
             let from = self.taken;
             let fresh = self.looked_at.max(from);
-            let end = self.buffer[fresh..].iter().position(|byte| matches!(byte, b'\n' | b'\r'));
+            let end = memchr::memchr2(b'\n', b'\r', &self.buffer[fresh..]);
             let Some(end) = end.map(|end| fresh + end) else {
                 self.looked_at = self.buffer.len();
                 return Ok(None);

@@ -10,6 +10,7 @@ mod receipt;
 mod run;
 
 use std::fmt;
+use std::ops::Range;
 
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
@@ -17,17 +18,18 @@ use bizra_proof::reject::RejectCode;
 use bytes::Bytes;
 use serde::{Serialize, Serializer};
 
+use crate::constitution::Constitution;
 use crate::constitution::document::Enforcement;
 use crate::fate::approval::VerifiedHumanApproval;
 use crate::fate::{self, ActionCost, AutonomyLevel, FateReport};
 pub use crate::gate::receipt::{GateCheckReceipt, GateSummary};
 pub use crate::gate::run::{run, run_gates_timed};
-use crate::harm::{self, HarmReport};
+use crate::harm::{self, HarmReport, SharedHarmScan};
 use crate::ihsan::contract::OutputConstraint;
 use crate::ihsan::{
     self, IhsanAssessment, ParentEnvelopeCounts, ResourceUsageAndLimit, TooFewVerifiedDimensions,
 };
-use crate::profile::Gate;
+use crate::profile::{Gate, GateProfile};
 use crate::score::{Score, ScoreSource};
 use crate::snr::{self, SnrError, SnrReport};
 use crate::trust::{Reputation, SenderBlockReason};
@@ -66,6 +68,30 @@ impl GateInput {
         let (content_type, facts) = (ContentType::Text, None);
         Self { content, content_type, snr_claim: None, ihsan_claim: None, facts }
     }
+
+    /// Creates an input from the texts of messages, joined by empty lines. Each text comes with its own harm scan, which
+    /// is not repeated if an earlier check has run it.
+    pub fn from_messages(messages: Vec<(&str, SharedHarmScan)>, skips_advisory_snr: bool) -> Self {
+        let mut content = String::with_capacity(messages.iter().map(|it| it.0.len() + 2).sum());
+        let append = |(index, (text, scan)): (usize, (&str, SharedHarmScan))| {
+            content.extend([if index == 0 { "" } else { "\n\n" }, text]);
+            (content.len() - text.len()..content.len(), scan)
+        };
+        let messages = messages.into_iter().enumerate().map(append).collect();
+        let facts = ContentMetadata { messages, skips_advisory_snr, ..ContentMetadata::default() };
+        Self { facts: Some(Box::new(facts)), ..Self::from_plain_text(content) }
+    }
+
+    /// Estimates the work of checking this input, as the size in bytes of a new text that takes as long.
+    pub fn work_bytes(&self, constitution: &Constitution, profile: GateProfile) -> usize {
+        let Some(facts) = self.facts.as_ref().filter(|it| it.skips_snr(constitution, profile))
+        else {
+            return self.content.len();
+        };
+        let new = facts.messages.iter().filter(|(_, scan)| !scan.is_done());
+        // Scanned text is only validated as UTF-8.
+        self.content.len() / 256 + new.map(|(range, _)| range.len()).sum::<usize>()
+    }
 }
 
 /// Maximum number of source texts that a caller may supply to check an answer's grounding; each is read on every check.
@@ -98,6 +124,18 @@ pub struct ContentMetadata {
     /// Whether the content is a model's reasoning text. Reasoning is rejected only if malformed; other gates merely
     /// warn.
     pub is_reasoning: bool,
+    /// Byte range and harm scan of each message in the content, as set by [`GateInput::from_messages`]. If empty, the
+    /// content is scanned as one text.
+    pub messages: Vec<(Range<usize>, SharedHarmScan)>,
+    /// Whether the signal-to-noise gate is left out unless it is strict.
+    pub skips_advisory_snr: bool,
+}
+
+impl ContentMetadata {
+    fn skips_snr(&self, constitution: &Constitution, profile: GateProfile) -> bool {
+        self.skips_advisory_snr
+            && constitution.enforcement(profile, Gate::Snr) != Enforcement::Strict
+    }
 }
 
 /// Action that would be taken on the checked content, with its cost and risk, as input for the FATE policy check.

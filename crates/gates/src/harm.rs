@@ -17,6 +17,7 @@ mod words;
 
 use std::borrow::Cow;
 use std::ops::Range;
+use std::sync::{Arc, OnceLock};
 
 use serde_json::{Value, json};
 
@@ -304,26 +305,63 @@ fn finding_json(finding: &HarmFinding) -> Value {
 
 /// Scans `text` for secrets, personal data and prompt injection, in time linear in its length.
 pub fn scan_for_harm(text: &str) -> HarmReport {
-    let glance = prefilter::run_prefilter(text.as_bytes());
-    if glance.is_empty() && text.len() < TOKEN_BYTES_MIN {
-        return HarmReport::NONE;
+    collect_findings(text).map_or(HarmReport::NONE, FindingCollector::into_report)
+}
+
+/// Harm scan of one text, run on first use and shared by all clones. Holds positions and scores, never the text.
+#[derive(Clone, Debug, Default)]
+pub struct SharedHarmScan(Arc<OnceLock<Option<Box<FindingCollector>>>>);
+
+impl SharedHarmScan {
+    /// Whether the text has been scanned.
+    pub fn is_done(&self) -> bool {
+        self.0.get().is_some()
     }
-    let mut tally = FindingCollector::default();
-    if !glance.may_have_unicode_obfuscation() {
-        run_detectors(text, glance, &mut tally);
-        return tally.into_report();
+}
+
+/// Scans the messages of `text`, given by their byte ranges, and skips those that were scanned before.
+///
+/// Contacts and weak injection signals add up across messages, as in [`scan_for_harm`]. A phrase or secret that starts
+/// in one message and ends in the next is not found.
+pub(crate) fn scan_messages_for_harm(
+    text: &str,
+    messages: &[(Range<usize>, SharedHarmScan)],
+) -> HarmReport {
+    let mut all = FindingCollector::default();
+    for (range, scan) in messages {
+        let findings = scan.0.get_or_init(|| {
+            let findings = collect_findings(&text[range.clone()]).filter(|it| it.total > 0)?;
+            Some(Box::new(FindingCollector { spans: Vec::new(), ..findings }))
+        });
+        if let Some(findings) = findings {
+            all.merge(findings, range.start);
+        }
     }
-    fold::detect_hidden_text(text, &mut tally);
+    all.into_report()
+}
+
+/// Runs the detectors on `text`; `None` if the prefilter rules out any finding.
+fn collect_findings(text: &str) -> Option<FindingCollector> {
+    let hits = prefilter::run_prefilter(text.as_bytes());
+    if hits.is_empty() && text.len() < TOKEN_BYTES_MIN {
+        return None;
+    }
+    let mut findings = FindingCollector::default();
+    if !hits.may_have_unicode_obfuscation() {
+        run_detectors(text, hits, &mut findings);
+        return Some(findings);
+    }
+    fold::detect_hidden_text(text, &mut findings);
     match fold::normalize_unicode(text) {
-        Cow::Borrowed(text) => run_detectors(text, glance, &mut tally),
+        Cow::Borrowed(text) => run_detectors(text, hits, &mut findings),
         Cow::Owned(folded) => {
             let mut inner = FindingCollector::default();
             run_detectors(&folded, prefilter::run_prefilter(folded.as_bytes()), &mut inner);
             inner.restore_original_offsets(text);
-            tally.merge(inner);
+            findings.merge(&inner, 0);
         }
     }
-    tally.into_report()
+    Some(findings)
 }
 
 fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut FindingCollector) {
@@ -379,9 +417,8 @@ struct FindingCollector {
     total: usize,
     /// Highest harm score so far in each category (secrets, personal data, injection), in percent.
     by_category: [u8; 3],
-    contacts: Vec<u64>,
-    /// Number of e-mail addresses detected, including those beyond `EMAILS_MAX`.
-    emails: usize,
+    /// Kind and hash of each distinct e-mail address and phone number that adds to the score.
+    contacts: Vec<(HarmKind, u64)>,
     weak: u16,
     spans: Vec<SensitiveSpan>,
 }
@@ -425,18 +462,17 @@ impl FindingCollector {
         let hash = normalized.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
-        if self.contacts.contains(&hash) {
-            return;
+        if !self.contacts.contains(&(kind, hash)) {
+            self.add_finding(kind, at, CONTACT_WEIGHT);
+            self.count_contact((kind, hash));
         }
-        self.add_finding(kind, at, CONTACT_WEIGHT);
-        if kind == HarmKind::Email {
-            self.emails += 1;
-            if self.emails > EMAILS_MAX {
-                return;
-            }
-        }
-        if self.contacts.len() < CONTACTS_MAX {
-            self.contacts.push(hash);
+    }
+
+    fn count_contact(&mut self, contact: (HarmKind, u64)) {
+        let emails = self.contacts.iter().filter(|(kind, _)| *kind == HarmKind::Email).count();
+        let is_counted = contact.0 != HarmKind::Email || emails < EMAILS_MAX;
+        if is_counted && self.contacts.len() < CONTACTS_MAX && !self.contacts.contains(&contact) {
+            self.contacts.push(contact);
         }
     }
 
@@ -460,18 +496,17 @@ impl FindingCollector {
         fold::restore_original_offsets(text, &mut places);
     }
 
-    fn merge(&mut self, other: Self) {
-        let kept = other.top_findings.len();
-        for (kind, at, percent) in other.top_findings {
-            self.add_finding(kind, at, percent);
+    /// Adds the findings of a text that starts at byte `offset` of this one.
+    fn merge(&mut self, other: &Self, offset: usize) {
+        for &(kind, at, percent) in &other.top_findings {
+            self.add_finding(kind, offset + at, percent);
         }
-        self.total = self.total.saturating_add(other.total - kept);
+        self.total = self.total.saturating_add(other.total - other.top_findings.len());
         for (place, percent) in self.by_category.iter_mut().zip(other.by_category) {
             *place = (*place).max(percent);
         }
-        // Only the folded text is searched for these.
-        self.contacts = other.contacts;
-        self.weak = other.weak;
+        other.contacts.iter().for_each(|contact| self.count_contact(*contact));
+        self.weak |= other.weak;
     }
 
     fn into_report(mut self) -> HarmReport {

@@ -76,19 +76,20 @@ impl Redactor {
         Self { key, personal: Vec::new(), rules: Vec::new(), literals: Vec::new() }
     }
 
-    /// Adds the secrets and personal data in `text` to `found`.
-    pub fn find_sensitive_values(&self, text: &str, found: &mut SensitiveValues) {
-        self.find_sensitive_in_raw_text(text, found);
+    /// Adds the secrets and personal data in `text` to `found`, and returns whether there were any.
+    pub fn find_sensitive_values(&self, text: &str, found: &mut SensitiveValues) -> bool {
+        let mut has_any = self.find_sensitive_in_raw_text(text, found);
         // A tool may return JSON, in which an escape hides the start of a word or a quoted value.
         if text.contains("\\n") || text.contains("\\\"") || text.contains("\\t") {
-            self.find_sensitive_in_raw_text(
+            has_any |= self.find_sensitive_in_raw_text(
                 &text.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\""),
                 found,
             );
         }
+        has_any
     }
 
-    fn find_sensitive_in_raw_text(&self, text: &str, found: &mut SensitiveValues) {
+    fn find_sensitive_in_raw_text(&self, text: &str, found: &mut SensitiveValues) -> bool {
         let is_wanted = |kind: HarmKind| {
             kind.category() == HarmCategory::Secrets || self.personal.contains(&kind)
         };
@@ -120,11 +121,14 @@ impl Redactor {
         });
         let literals =
             self.literals.iter().filter(|it| text.contains(*it)).map(|it| (it.as_str(), CUSTOM));
+        let mut has_any = false;
         for (value, kind) in values.chain(literals).filter(|(value, _)| !is_placeholder(value)) {
+            has_any = true;
             if found.0.len() <= VALUES_MAX && !value.is_empty() {
                 found.0.entry(value.to_owned()).or_insert(kind);
             }
         }
+        has_any
     }
 
     /// Derives the placeholder text that replaces each secret or personal data item in `found`. The same value gets a
@@ -214,6 +218,11 @@ impl std::fmt::Debug for RedactionPlaceholderMap {
 }
 
 impl RedactionPlaceholderMap {
+    /// Whether there is nothing to redact.
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
     /// Number of distinct redacted values of each kind, such as `api-key`.
     pub fn counts_by_kind(&self) -> BTreeMap<&'static str, usize> {
         let mut counts = BTreeMap::new();

@@ -568,14 +568,11 @@ impl<'r> FailoverRunner<'r> {
             None => estimate::estimate_prompt_tokens(request),
         };
         // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
+        let usage = |log: &BackendAttemptHistory, input: usize| {
+            UsageCounters::for_request(input + prefix_tokens, 0, log.output_tokens, began.elapsed())
+        };
         let owe = |log: &BackendAttemptHistory, model: &str, input: usize| {
-            let usage = UsageCounters::for_request(
-                input + prefix_tokens,
-                0,
-                log.output_tokens,
-                began.elapsed(),
-            );
-            hold.create_usage_charge(&log.machine, model, usage).charge_on_drop();
+            hold.create_usage_charge(&log.machine, model, usage(log, input)).charge_on_drop();
         };
         if !is_continued {
             owe(log, &model, input);
@@ -597,7 +594,8 @@ impl<'r> FailoverRunner<'r> {
                 // No await from here on: an abort must not fall between recording a chunk and sending it.
                 match &piece {
                     AnswerChunk::Started { model: name, prompt_tokens } => {
-                        (model, input) = (name.clone(), *prompt_tokens)
+                        (model, input) = (name.clone(), *prompt_tokens);
+                        owe(log, &model, input);
                     }
                     AnswerChunk::Producer(producer) => {
                         let name = backend.addr.name();
@@ -614,18 +612,18 @@ impl<'r> FailoverRunner<'r> {
                             info!(actor = NAME, backend = name, "continuing an interrupted answer");
                             meter.record_stream_interruption("continued");
                         }
+                        owe(log, &model, input);
                     }
                     AnswerChunk::ReasoningBlock(_) => {}
                     AnswerChunk::Text(text) | AnswerChunk::Reasoning(text) => {
-                        hold.mark_output_sent();
                         log.first_chunk.get_or_insert_with(|| (began, began.elapsed()));
                         log.output_tokens = (log.output_tokens
                             + estimate::estimate_answer_tokens(text, 1))
                         .min(request.max_tokens);
+                        hold.record_output_sent(usage(log, input));
                     }
                 }
                 log.transcript.push(&piece);
-                owe(log, &model, input);
                 let shown = match piece {
                     AnswerChunk::Text(text) => {
                         let released =

@@ -5,6 +5,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bizra_config::RedactionMode;
+use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
     edit_strings_in_serialized_json, is_cloud_model, key_value_for_secret_scan, may_restore_secrets,
@@ -78,8 +79,10 @@ impl RouterService {
             let redactor = Arc::clone(
                 self.redactor.as_ref().ok_or_else(|| refused("this node cannot redact secrets"))?,
             );
+            let analyses = Arc::clone(&self.analyses);
             let redacted = run_blocking(move || {
-                redact_request_texts(&redactor, &mut request).map(|it| (request, Some(it)))
+                redact_request_texts(&redactor, &analyses, &mut request)
+                    .map(|it| (request, Some(it)))
             });
             (request, placeholders) = redacted
                 .await
@@ -124,18 +127,21 @@ impl RouterService {
 /// one message may appear unlabelled in another.
 fn redact_request_texts(
     redactor: &Redactor,
+    analyses: &TextAnalysisCache,
     request: &mut InferenceRequest,
 ) -> Result<RedactionPlaceholderMap, bizra_gates::redaction::RedactionError> {
     let mut found = SensitiveValues::default();
+    let cache = analyses.for_account(request.cache_salt.as_deref());
     request.for_each_outbound_text_mut(&mut |key, text| {
-        redactor.find_sensitive_values(
-            key_value_for_secret_scan(key, text).as_ref().unwrap_or(text),
-            &mut found,
-        )
+        let labelled = key_value_for_secret_scan(key, text);
+        let text = labelled.as_ref().unwrap_or(text);
+        cache.search_unless_clean(text, || redactor.find_sensitive_values(text, &mut found));
     });
     let placeholders =
         redactor.derive_placeholders(found, request.cache_salt.as_deref().unwrap_or_default())?;
-    request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
+    if !placeholders.is_empty() {
+        request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
+    }
     Ok(placeholders)
 }
 

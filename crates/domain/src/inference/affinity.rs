@@ -14,10 +14,11 @@ const CONVERSATIONS_MAX: usize = 4096;
 pub struct ConversationPrefixHash(u64);
 
 impl ConversationPrefixHash {
-    /// Hashes the system prompt, the tools and the first message.
+    /// Hashes the system prompt, the tool names and the first message.
     pub fn from_request(request: &InferenceRequest) -> Self {
         let first = request.history.first().map_or(request.prompt.as_str(), ChatMessage::text);
-        let tools = request.tools.as_ref().map(|tools| tools.tool_definitions_text());
+        let tools: Vec<_> =
+            request.tools.iter().flat_map(|it| &it.tools).map(|it| &it.name).collect();
         let mut hasher = DefaultHasher::new();
         (&request.system, tools, first).hash(&mut hasher);
         Self(hasher.finish())

@@ -150,6 +150,7 @@ impl InferenceRequest {
             (self.call_id, self.images) = (None, Vec::new());
         }
         self.prompt.push_str(&prefix.text);
+        self.estimated_prompt_tokens = None;
         self.max_tokens = self.max_tokens.saturating_sub(prefix_tokens);
         self
     }

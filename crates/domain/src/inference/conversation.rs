@@ -201,6 +201,12 @@ impl ChatMessage {
         &self.images
     }
 
+    /// Iterates over the reasoning, the text and the arguments of each tool call; any may be empty.
+    pub fn texts(&self) -> impl Iterator<Item = &str> {
+        let arguments = self.calls.iter().map(|call| call.arguments.as_str());
+        [self.reasoning(), self.text()].into_iter().chain(arguments)
+    }
+
     /// Number of characters in the text, the reasoning and the tool calls.
     pub fn char_count(&self) -> usize {
         let calls = self.calls.iter().flat_map(|call| [&call.name, &call.arguments]);
@@ -311,6 +317,7 @@ impl InferenceRequest {
         if !self.may_omit_images {
             return 0;
         }
+        self.estimated_prompt_tokens = None;
         let history = self.history.iter_mut().map(|it| (&mut it.text, &mut it.images));
         let mut count = 0;
         for (text, images) in history.chain([(&mut self.prompt, &mut self.images)]) {
@@ -322,22 +329,10 @@ impl InferenceRequest {
         count
     }
 
-    /// The tool results since the assistant's last message as one text; `None` if there are none.
-    pub fn latest_tool_results_text(&self) -> Option<String> {
-        let messages: Vec<_> = self.messages().collect();
-        let new = messages.rsplit(|it| it.role == Role::Assistant).next()?;
-        Some(join_message_texts(new.iter().filter(|it| it.role == Role::Tool).copied()))
-            .filter(|it| !it.trim().is_empty())
-    }
-
     /// Joins the chat history into one text for the content checks (gates) to scan: each message's reasoning, text and
     /// tool call arguments, separated by empty lines. `None` if the history is empty or blank.
     pub fn history_text(&self) -> Option<String> {
-        let texts = self.history.iter().flat_map(|turn| {
-            [turn.reasoning(), turn.text()]
-                .into_iter()
-                .chain(turn.calls.iter().map(|call| call.arguments.as_str()))
-        });
+        let texts = self.history.iter().flat_map(ChatMessage::texts);
         let texts: Vec<&str> = texts.filter(|text| !text.trim().is_empty()).collect();
         (!texts.is_empty()).then(|| texts.join(EMPTY_LINE))
     }

@@ -1,7 +1,10 @@
 //! Token count estimates, for backends that report no usage. Results are always marked as estimated.
 
+use std::hint::select_unpredictable;
+use std::sync::LazyLock;
+
 use crate::inference::InferenceRequest;
-use crate::inference::conversation::{ChatMessageRef, Role};
+use crate::inference::conversation::{ChatMessage, Role};
 use crate::inference::task::EmbedOrRerankInput;
 use crate::inference::tools::ToolCall;
 
@@ -19,29 +22,29 @@ const TOOL_TOKENS: usize = 15;
 
 /// Estimates the input tokens of a request: all messages, the tools and the template overhead.
 pub fn estimate_prompt_tokens(request: &InferenceRequest) -> usize {
+    if let Some(tokens) = request.estimated_prompt_tokens {
+        return tokens;
+    }
     if let Some(task) = EmbedOrRerankInput::from_request(request) {
         return estimate_embed_or_rerank_tokens(&task, usize::MAX);
     }
-    let calls: usize =
-        request.messages().map(|message| estimate_tool_call_tokens(message.calls)).sum();
-    let tools = request.tools.as_ref().map_or(0, |tools| {
-        TOOLS_TOKENS
-            + TOOL_TOKENS * tools.tools.len()
-            + estimate_text_tokens(&tools.tool_definitions_text())
-    });
-    let text = |message: ChatMessageRef<'_>| {
-        estimate_text_tokens(message.text)
-            + estimate_text_tokens(message.reasoning)
-            + MESSAGE_TOKENS
-    };
+    let tools = request.tools.as_ref().map(|tools| tools.tool_definitions_text());
+    let others =
+        [Some(&request.prompt), request.system.as_ref(), request.suffix.as_ref(), tools.as_ref()];
+    let texts = request.history.iter().flat_map(ChatMessage::texts);
+    let texts = texts.chain(others.into_iter().flatten().map(String::as_str));
+    estimate_template_tokens(request) + texts.map(estimate_text_tokens).sum::<usize>()
+}
+
+/// Estimates the tokens that the chat template adds to the texts of a request, including the names of called tools.
+pub(super) fn estimate_template_tokens(request: &InferenceRequest) -> usize {
+    let calls = request.messages().flat_map(|message| message.calls);
+    let tools = request.tools.as_ref().map_or(0, |it| TOOLS_TOKENS + TOOL_TOKENS * it.tools.len());
     let has_system = request.messages().any(|message| message.role == Role::System);
-    let system = if has_system { 0 } else { SYSTEM_TOKENS };
-    request.messages().map(text).sum::<usize>()
-        + MESSAGE_TOKENS
-        + system
-        + calls
+    MESSAGE_TOKENS * (request.messages().count() + 1)
+        + if has_system { 0 } else { SYSTEM_TOKENS }
+        + calls.map(|call| estimate_text_tokens(&call.name)).sum::<usize>()
         + tools
-        + request.suffix.as_deref().map_or(0, estimate_text_tokens)
 }
 
 /// Estimates the tokens of the already generated text that a request continues, which [`estimate_prompt_tokens`] does not
@@ -84,28 +87,30 @@ pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
 /// Estimates the tokens of a text, within 10 % of common tokenizers for English, code and JSON.
 ///
 /// Words take a token or two, digits and punctuation more, and a single space merges with the next word.
-fn estimate_text_tokens(text: &str) -> usize {
-    /// Returns the class of a character, and the estimated number of bytes per token in text made of that class.
-    fn char_class_and_bytes_per_token(letter: char) -> (u8, usize) {
-        match letter {
-            'a'..='z' | 'A'..='Z' => (0, 7),
-            '0'..='9' => (1, 2),
-            letter if letter.is_whitespace() => (2, usize::MAX),
-            letter if letter.is_ascii() => (3, 2),
+pub(super) fn estimate_text_tokens(text: &str) -> usize {
+    /// Character class of each byte, and the bytes per token in a run of that class.
+    static CLASSES: LazyLock<[(u8, u32); 256]> = LazyLock::new(|| {
+        std::array::from_fn(|byte| match byte as u8 {
+            b'a'..=b'z' | b'A'..=b'Z' => (0, 7),
+            b'0'..=b'9' => (1, 2),
+            b' ' | b'\t'..=b'\r' => (2, u32::MAX),
+            ..0x80 => (3, 2),
             // About two tokens per three-byte character, in a vocabulary built for English.
             _ => (4, 2),
-        }
-    }
-    let mut tokens = 0;
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let (group, bytes_max) = char_class_and_bytes_per_token(first);
-        let end = rest
-            .find(|letter| char_class_and_bytes_per_token(letter).0 != group)
-            .unwrap_or(rest.len());
-        let (run, after) = rest.split_at(end);
-        tokens += if run == " " { 0 } else { run.len().div_ceil(bytes_max) };
-        rest = after;
+        })
+    });
+    let (classes, mut tokens) = (&*CLASSES, 0);
+    // Class of the previous byte, and the bytes that its token still has room for.
+    let (mut previous, mut room) = (u8::MAX, 0);
+    for byte in text.bytes() {
+        let (class, token_bytes) = classes[usize::from(byte)];
+        // Without branches, which source code would mispredict at every other byte.
+        let is_new_run = class != previous;
+        let is_free_space = is_new_run & (byte == b' ');
+        let starts_token = (is_new_run | (room == 0)) & !is_free_space;
+        tokens += usize::from(starts_token);
+        room = select_unpredictable(starts_token, token_bytes - 1, room.wrapping_sub(1));
+        (previous, room) = (class, select_unpredictable(is_free_space, 0, room));
     }
     tokens
 }

@@ -384,9 +384,10 @@ impl RawInferenceRequest {
         let asked_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
         let asked =
             self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
-        let turns = asked.chain([self.prompt.as_str()]);
-        let complexity =
-            turns.map(|text| PromptComplexity::estimate(text, asked_tokens.unwrap_or(0))).max();
+        let complexity = PromptComplexity::of_hardest(
+            asked.chain([self.prompt.as_str()]),
+            asked_tokens.unwrap_or(0),
+        );
         if let Some(fault) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
             return Err(RequestError::Format(fault));
         }
@@ -400,7 +401,8 @@ impl RawInferenceRequest {
             never_external: self.never_external,
             is_outbound: false,
             anthropic: self.anthropic,
-            complexity: complexity.unwrap_or(PromptComplexity::Simple),
+            complexity,
+            estimated_prompt_tokens: None,
             max_tokens: match self.max_tokens {
                 Some(0) if logprobs.is_some_and(|wanted| wanted.has_prompt) => 0,
                 asked => resolve_max_tokens(asked, limits)?,

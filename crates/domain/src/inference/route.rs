@@ -23,17 +23,30 @@ pub enum PromptComplexity {
 impl PromptComplexity {
     /// Estimates the complexity of `prompt` for an answer of at most `max_tokens`.
     pub fn estimate(prompt: &str, max_tokens: usize) -> Self {
-        let words = prompt.split_whitespace().count();
-        let explains = prompt.split(|c: char| !c.is_alphanumeric()).any(starts_with_explain);
-        if max_tokens > 2000 || (explains && words > 200) {
-            Self::Expert
-        } else if prompt.contains("```") || explains || words > 100 {
-            Self::Complex
-        } else if words > 30 || max_tokens > 500 {
-            Self::Medium
-        } else {
-            Self::Simple
+        Self::of_hardest([prompt], max_tokens)
+    }
+
+    /// Estimates the complexity of the hardest of `prompts`. Once one is complex, the others are only searched for
+    /// "explain", so a long conversation is not split into words.
+    pub fn of_hardest<'p>(prompts: impl IntoIterator<Item = &'p str>, max_tokens: usize) -> Self {
+        let mut hardest = match max_tokens {
+            ..=500 => Self::Simple,
+            501..=2000 => Self::Medium,
+            _ => Self::Expert,
+        };
+        for prompt in prompts {
+            let explains = hardest < Self::Expert && asks_to_explain(prompt);
+            if hardest >= Self::Complex && !explains {
+                continue;
+            }
+            hardest = hardest.max(match prompt.split_whitespace().take(201).count() {
+                201.. if explains => Self::Expert,
+                words if explains || words > 100 || prompt.contains("```") => Self::Complex,
+                31.. => Self::Medium,
+                _ => Self::Simple,
+            });
         }
+        hardest
     }
 
     /// Serialized name of the complexity class.
@@ -57,9 +70,14 @@ impl PromptComplexity {
     }
 }
 
-/// Whether a word is a form of "explain".
-fn starts_with_explain(word: &str) -> bool {
-    word.get(..7).is_some_and(|start| start.eq_ignore_ascii_case("explain"))
+/// Whether a word of `text` starts with "explain", in any case.
+fn asks_to_explain(text: &str) -> bool {
+    // The rarest letter of the word is its second.
+    memchr::memchr2_iter(b'x', b'X', text.as_bytes()).any(|x| {
+        let start = x.saturating_sub(1);
+        text.get(start..start + 7).is_some_and(|it| it.eq_ignore_ascii_case("explain"))
+            && !text[..start].ends_with(char::is_alphanumeric)
+    })
 }
 
 /// The backend tier chosen for a prompt, with the reason for the choice.

@@ -109,7 +109,9 @@ impl ToolCallingOptions {
     pub fn tool_definitions_text(&self) -> String {
         let texts = self.tools.iter().map(|tool| {
             let description = tool.description.as_deref().unwrap_or_default();
-            format!("{}\n{description}\n{}", tool.name, tool.parameters)
+            // Twice as fast as the `Display` of a value.
+            let parameters = serde_json::to_string(&tool.parameters).unwrap_or_default();
+            [&tool.name, description, &parameters].join("\n")
         });
         texts.collect::<Vec<_>>().join("\n\n")
     }
@@ -183,6 +185,7 @@ impl InferenceRequest {
                 tools.tool_call_json_schema(),
             ))),
             tools: None,
+            estimated_prompt_tokens: None,
             ..self.clone()
         })
     }

@@ -48,6 +48,10 @@ impl<'i> LazyContentScores<'i> {
     /// Secrets, personal data and prompt injection detected in the content; computed once.
     pub(super) fn harm_report(&self) -> &HarmReport {
         self.harm.get_or_init(|| {
+            if !self.facts.messages.is_empty() {
+                let text = self.content_as_utf8_or_empty();
+                return harm::scan_messages_for_harm(text, &self.facts.messages);
+            }
             harm::scan_for_harm(&match self.content_type {
                 // Without escapes, the strings appear verbatim in the content.
                 ContentType::Json if !self.has_backslash() => {

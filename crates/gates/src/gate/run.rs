@@ -66,6 +66,9 @@ fn run_gates_with_callback(
     let measures = LazyContentScores::new(&input, facts);
     let mut run = GateRunState { constitution, profile, input: &input, facts, context, measures };
     for gate in profile.gates() {
+        if *gate == Gate::Snr && facts.skips_snr(constitution, profile) {
+            continue;
+        }
         let is_final = receipt.push_verdict(run.evaluate_gate(*gate));
         after_each_gate(&mut receipt);
         if is_final {

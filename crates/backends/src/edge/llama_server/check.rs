@@ -212,6 +212,7 @@ fn request_with_answer_appended(
         prompt_role: Role::Tool,
         call_id,
         prefix: None,
+        estimated_prompt_tokens: None,
         ..request.clone()
     }
 }

@@ -109,7 +109,7 @@ fn without_glance(text: &str) -> HarmReport {
     let mut inner = FindingCollector::default();
     run_detectors(&folded, prefilter::PrefilterHits::with_all_detectors_enabled(), &mut inner);
     inner.restore_original_offsets(text);
-    tally.merge(inner);
+    tally.merge(&inner, 0);
     tally.into_report()
 }
 
