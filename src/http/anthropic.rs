@@ -12,11 +12,11 @@ use bizra_proof::json::JsonText;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::error_shape::ErrorFormat;
@@ -181,9 +181,8 @@ pub(in crate::http) struct MessageObject {
 pub(super) async fn create(
     generation: GenerationRequestContext,
     headers: HeaderMap,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let body = Value::Object(body);
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let (asked, has_thoughts) = parse_request(body, &headers, &documents)?;
     let model = asked.raw.model.clone().unwrap_or_else(|| AUTO.to_owned());
@@ -211,9 +210,8 @@ pub(in crate::http) struct TokenCount {
 pub(super) async fn count_tokens(
     generation: GenerationRequestContext,
     headers: HeaderMap,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Json<TokenCount>, ApiError> {
-    let body = Value::Object(body);
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let request =
         parse_request(body, &headers, &documents)?.0.raw.validate(&generation.app.limits.prompts);
@@ -492,16 +490,30 @@ impl AnthropicEncoder {
     }
 
     /// Emits a delta for a block of type `kind`. If no such block is open, first starts one with the content `initial_block`.
-    fn encode_delta(&mut self, kind: &'static str, initial_block: Value, delta: Value) -> String {
+    fn encode_delta(
+        &mut self,
+        kind: &'static str,
+        initial_block: impl FnOnce() -> Value,
+        delta: BlockDelta,
+    ) -> String {
+        #[derive(Serialize)]
+        #[serde(tag = "type", rename = "content_block_delta")]
+        struct BlockDeltaEvent {
+            index: usize,
+            delta: BlockDelta,
+        }
         let mut events = String::new();
         if self.open != Some(kind) {
             events += &self.close_block();
             self.open = Some(kind);
-            let begun = json!({ "index": self.blocks, "content_block": initial_block });
+            let begun = json!({ "index": self.blocks, "content_block": initial_block() });
             events += &self.encode_event("content_block_start", begun);
         }
-        let delta = json!({ "index": self.blocks, "delta": delta });
-        events + &self.encode_event("content_block_delta", delta)
+        events
+            + &sse_event(
+                Some("content_block_delta"),
+                &BlockDeltaEvent { index: self.blocks, delta },
+            )
     }
 
     /// Closes the open content block, if any.
@@ -518,6 +530,18 @@ impl AnthropicEncoder {
         self.blocks += 1;
         events + &self.encode_event("content_block_stop", at)
     }
+}
+
+/// Increment of a streamed content block.
+#[derive(Debug, Serialize)]
+#[serde(tag = "type")]
+enum BlockDelta {
+    #[serde(rename = "text_delta")]
+    Text { text: String },
+    #[serde(rename = "thinking_delta")]
+    Thinking { thinking: String },
+    #[serde(rename = "input_json_delta")]
+    InputJson { partial_json: String },
 }
 
 /// Anthropic content block type for reasoning.
@@ -587,8 +611,8 @@ impl ResponseEncoder for AnthropicEncoder {
         if !self.has_thoughts {
             return String::new();
         }
-        let begun = json!({ "type": THINKING, "thinking": "", "signature": "" });
-        self.encode_delta(THINKING, begun, json!({ "type": "thinking_delta", "thinking": thought }))
+        let begun = || json!({ "type": THINKING, "thinking": "", "signature": "" });
+        self.encode_delta(THINKING, begun, BlockDelta::Thinking { thinking: thought })
     }
 
     fn reasoning_block(&mut self, mut block: Value) -> String {
@@ -608,8 +632,11 @@ impl ResponseEncoder for AnthropicEncoder {
     }
 
     fn text_delta(&mut self, text: String) -> String {
-        let begun = json!({ "type": "text", "text": "" });
-        self.encode_delta("text", begun, json!({ "type": "text_delta", "text": text }))
+        self.encode_delta(
+            "text",
+            || json!({ "type": "text", "text": "" }),
+            BlockDelta::Text { text },
+        )
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
@@ -618,9 +645,8 @@ impl ResponseEncoder for AnthropicEncoder {
         let mut events = self.close_block();
         for call in parts.calls {
             let begun =
-                json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": {} });
-            let input = call.arguments_object().to_string();
-            let delta = json!({ "type": "input_json_delta", "partial_json": input });
+                || json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": {} });
+            let delta = BlockDelta::InputJson { partial_json: call.arguments_object().to_string() };
             events += &(self.encode_delta("tool_use", begun, delta) + &self.close_block());
         }
         let delta = json!({ "stop_reason": stop, "stop_sequence": parts.stop_sequence });

@@ -36,6 +36,10 @@ const LARGE_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub(super) struct JsonBody<T>(pub(super) T);
 
+/// Like [`JsonBody`], for a handler that reads a JSON object in several passes. Yields the parsed tree without copying it.
+#[derive(Debug)]
+pub(super) struct JsonObjectBody(pub(super) Value);
+
 /// Like [`JsonBody`], but an empty body yields `T::default()`.
 #[derive(Debug)]
 pub(super) struct OptionalBody<T>(pub(super) T);
@@ -49,11 +53,19 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<AppState> for JsonBody<T>
     type Rejection = ApiError;
 
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
-        let bytes_max = request
-            .extensions()
-            .get::<BufferedBodyMarker>()
-            .map_or(app.limits.body_bytes_max, |_| usize::MAX);
-        read_json_body_with_limit(request, bytes_max, &app.limits).await.map(Self)
+        read_json_body_with_limit(request, app.limits.body_bytes_max, &app.limits).await.map(Self)
+    }
+}
+
+impl FromRequest<AppState> for JsonObjectBody {
+    type Rejection = ApiError;
+
+    async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
+        let parse = |format, bytes: &[u8]| match parse_request_body(format, bytes)? {
+            object @ Value::Object(_) => Ok(object),
+            other => deserialize_value(&other).map(Value::Object),
+        };
+        read_and_parse(request, app.limits.body_bytes_max, &app.limits, parse).await.map(Self)
     }
 }
 
@@ -63,19 +75,33 @@ pub(super) async fn read_json_body_with_limit<T: DeserializeOwned + Send + 'stat
     bytes_max: usize,
     limits: &HttpLimits,
 ) -> Result<T, ApiError> {
+    read_and_parse(request, bytes_max, limits, deserialize_request_body).await
+}
+
+async fn read_and_parse<T: Send + 'static>(
+    mut request: Request,
+    bytes_max: usize,
+    limits: &HttpLimits,
+    parse: fn(ErrorFormat, &[u8]) -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
     let shape = ErrorFormat::of(&request);
     require_json_content_type(shape, request.headers())?;
-    let (parts, body) = request.into_parts();
-    let bytes = read_body(&parts.headers, body, bytes_max, limits, None).await?;
+    let bytes = match request.extensions_mut().remove() {
+        Some(BufferedBody(bytes)) => bytes,
+        None => {
+            let (parts, body) = request.into_parts();
+            read_body(&parts.headers, body, bytes_max, limits, None).await?
+        }
+    };
     if bytes.len() <= LARGE_BYTES {
-        return deserialize_request_body(shape, &bytes);
+        return parse(shape, &bytes);
     }
     let parsed = tokio::task::spawn_blocking(move || {
         if json_value_count_upper_bound(&bytes) > VALUES_MAX {
             let error = format!("the body has more than {VALUES_MAX} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));
         }
-        deserialize_request_body(shape, &bytes)
+        parse(shape, &bytes)
     });
     parsed.await.map_err(|error| ApiError::internal(error.to_string()))?
 }
@@ -103,9 +129,9 @@ impl FromRequest<AppState> for RawBody {
     }
 }
 
-/// Request extension that marks a body as already buffered within its limits.
-#[derive(Clone, Copy, Debug)]
-struct BufferedBodyMarker;
+/// Request extension with the body, once it has been read within its limits.
+#[derive(Clone, Debug)]
+struct BufferedBody(Bytes);
 
 /// Buffers the whole JSON body, so that the handler's timeout starts after the upload. A body that is not JSON is left
 /// unread for the handler to reject. A large body is charged to `permit`.
@@ -126,7 +152,7 @@ pub(super) async fn buffer_json_body(
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);
-    request.extensions_mut().insert(BufferedBodyMarker);
+    request.extensions_mut().insert(BufferedBody(bytes.clone()));
     *request.body_mut() = AxumBody::from(bytes);
     Ok(request)
 }
@@ -219,12 +245,14 @@ async fn read_body(
 ) -> Result<Bytes, ApiError> {
     let declared = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
     // The server has already rejected a non-numeric length.
-    if declared.and_then(|text| text.parse::<u64>().ok()).is_some_and(|it| it > bytes_max as u64) {
+    let declared = declared.and_then(|text| text.parse::<usize>().ok());
+    if declared.is_some_and(|it| it > bytes_max) {
         return Err(ApiError::body_too_large(bytes_max));
     }
     let mut body = Limited::new(body, bytes_max);
     let mut buffer = BoundedBodyBuffer {
-        bytes: Vec::new(),
+        // A larger body must first be charged to the memory budget.
+        bytes: Vec::with_capacity(declared.unwrap_or(0).min(bytes_max.min(limits.body_bytes_max))),
         bytes_max,
         free_bytes: limits.body_bytes_max,
         permit,
@@ -317,18 +345,21 @@ pub(super) fn deserialize_request_body<T: DeserializeOwned>(
     error_format: ErrorFormat,
     bytes: &[u8],
 ) -> Result<T, ApiError> {
-    let value = match parse_strict_json(bytes) {
+    deserialize_value(&parse_request_body(error_format, bytes)?)
+}
+
+fn parse_request_body(error_format: ErrorFormat, bytes: &[u8]) -> Result<Value, ApiError> {
+    match parse_strict_json(bytes) {
         Err(JsonError {
             problem:
                 JsonErrorKind::UnsafeInteger | JsonErrorKind::LoneSurrogate | JsonErrorKind::Depth(_),
             ..
         }) if error_format != ErrorFormat::Native => {
             serde_json::from_slice(&replace_lone_surrogates(bytes))
-                .map_err(|error| ApiError::bad_request("INVALID_JSON", error.to_string()))?
+                .map_err(|error| ApiError::bad_request("INVALID_JSON", error.to_string()))
         }
-        parsed => parsed.map_err(malformed_json_error)?,
-    };
-    deserialize_value(&value)
+        parsed => parsed.map_err(malformed_json_error),
+    }
 }
 
 /// Parses strict I-JSON. Allows two more nesting levels than a signed payload may have, since a request may contain an

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
@@ -98,11 +98,9 @@ pub(in crate::http) struct DecisionModelResponse {
 )]
 pub(super) async fn answer_decision_request(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    generation
-        .generate_response(parse_request(Value::Object(body))?, DecisionModelResponseEncoder)
-        .await
+    generation.generate_response(parse_request(body)?, DecisionModelResponseEncoder).await
 }
 
 fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {

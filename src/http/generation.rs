@@ -1,7 +1,5 @@
 //! Generation pipeline shared by all APIs: the caller's context, the parsed request, and the response encoder.
 
-use std::fmt::Display;
-
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
@@ -13,6 +11,7 @@ use bizra_proof::json::JsonText;
 use futures_util::future::try_join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
+use serde::Serialize;
 
 use crate::http::app::{AppState, ClientTimeout, IdentifiedClient, RequestDeadline};
 use crate::http::error::{ApiError, bad_request_at_json_path};
@@ -348,10 +347,22 @@ pub(super) fn set_envelope_header(headers: &mut HeaderMap, id: EnvelopeId) {
 }
 
 /// Formats a server-sent event (HTML standard, section 9.2).
-pub(super) fn sse_event(name: Option<&str>, data: &dyn Display) -> String {
+pub(super) fn sse_event(name: Option<&str>, data: &impl Serialize) -> String {
     // Compact JSON has no raw line breaks, so one `data` line is enough.
     match name {
-        Some(name) => format!("event: {name}\ndata: {data}\n\n"),
-        None => format!("data: {data}\n\n"),
+        Some(name) => framed_json(&["event: ", name, "\ndata: "], data, "\n\n"),
+        None => framed_json(&["data: "], data, "\n\n"),
     }
+}
+
+/// Serializes `data` as compact JSON between `before` and `after`, in one buffer.
+pub(super) fn framed_json(before: &[&str], data: &impl Serialize, after: &str) -> String {
+    /// Enough for the event of one token.
+    const CAPACITY: usize = 320;
+    let mut event = Vec::with_capacity(CAPACITY);
+    before.iter().for_each(|it| event.extend_from_slice(it.as_bytes()));
+    // Cannot fail: events have only string keys, and `serde_json` writes UTF-8.
+    let _ = serde_json::to_writer(&mut event, data);
+    event.extend_from_slice(after.as_bytes());
+    String::from_utf8(event).unwrap_or_default()
 }

@@ -157,7 +157,7 @@ impl ParsedMessageContent {
 
     /// Converts the content into a message of `role`, which should not be the tool role.
     pub(super) fn into_chat_message(self, role: Role) -> ChatMessage {
-        let text = self.texts.join("\n");
+        let text = join_lines(self.texts);
         match role {
             Role::System => ChatMessage::system(text),
             Role::Assistant => ChatMessage::assistant(text),
@@ -452,7 +452,7 @@ impl<'r> ChatHistoryBuilder<'r> {
             result.texts.push("[Image: see the next message.]".to_owned());
         }
         self.tool_images.append(&mut result.images);
-        self.turns.push(ChatMessage::tool_result(call_id, result.texts.join("\n")));
+        self.turns.push(ChatMessage::tool_result(call_id, join_lines(result.texts)));
     }
 
     /// Returns a request that contains only the conversation, and the substitutions that were made.
@@ -502,6 +502,11 @@ pub(super) fn take_string(
         Some(Value::String(text)) => Ok(text),
         _ => Err(invalid_field(format!("{json_path}.{key}"), format!("{key} must be a string"))),
     }
+}
+
+/// Joins texts with line breaks, without copying a single one.
+fn join_lines(texts: Vec<String>) -> String {
+    <[String; 1]>::try_from(texts).map_or_else(|texts| texts.join("\n"), |[text]| text)
 }
 
 /// Recursively collects the strings under the keys that the APIs use for model-readable text.

@@ -15,12 +15,12 @@ use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
@@ -245,10 +245,10 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
 )]
 pub(super) async fn generate(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let encoder = NativeApiEncoder { request_id: generation.id.clone() };
-    generation.generate_response(parse_request(&Value::Object(body))?, encoder).await
+    generation.generate_response(parse_request(&body)?, encoder).await
 }
 
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {

@@ -7,11 +7,11 @@ use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
@@ -104,9 +104,8 @@ pub(in crate::http) struct InfillResponse {
 )]
 pub(super) async fn infill(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let body = Value::Object(body);
     let parsed = parse_request(&body)?;
     let ignored = IGNORED.into_iter().filter(|name| !body[name].is_null()).collect();
     // The plugins send this to warm llama.cpp's prompt cache.

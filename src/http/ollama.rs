@@ -37,6 +37,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
+    framed_json,
 };
 use crate::http::history::{
     ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, UnreadableContentSubstitutions,
@@ -648,7 +649,26 @@ impl ResponseEncoder for OllamaEncoder {
     }
 
     fn text_delta(&mut self, text: String) -> String {
-        format!("{}\n", self.response_line(text, Vec::new()))
+        #[derive(Serialize)]
+        struct Line<'l> {
+            model: &'l str,
+            created_at: Option<String>,
+            done: bool,
+            #[serde(flatten)]
+            text: LineText,
+        }
+        #[derive(Serialize)]
+        #[serde(rename_all = "lowercase")]
+        enum LineText {
+            Response(String),
+            Message { role: &'static str, content: String },
+        }
+        let text = match self.is_single {
+            true => LineText::Response(text),
+            false => LineText::Message { role: "assistant", content: text },
+        };
+        let created_at = format_timestamp(clock::now_ms());
+        framed_json(&[], &Line { model: &self.model, created_at, done: false, text }, "\n")
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
@@ -665,7 +685,7 @@ impl ResponseEncoder for OllamaEncoder {
 
     /// Returns a line with empty text, as Ollama itself sends, because its clients parse every line as JSON.
     fn encode_keep_alive(&mut self, _: &str) -> String {
-        format!("{}\n", self.response_line(String::new(), Vec::new()))
+        self.text_delta(String::new())
     }
 }
 

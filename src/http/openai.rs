@@ -6,10 +6,10 @@
 
 use axum::response::Response;
 pub(super) use parameters::CHOICES_MAX;
-use serde_json::{Map, Value};
+use serde_json::Value;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::generation::{GenerationRequestContext, ParsedGenerationRequest};
@@ -25,7 +25,7 @@ use crate::http::openapi::events;
 use crate::http::parameters::GenerationParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
-mod chunks;
+pub(super) mod chunks;
 pub(super) mod embeddings;
 pub(super) mod logprobs;
 pub(super) mod models;
@@ -86,9 +86,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 )]
 pub(super) async fn chat(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let body = Value::Object(body);
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let (parsed, chunks) = parse_chat_request(&body, &documents)?;
     generation.generate_response(parsed, chunks).await
@@ -135,9 +134,9 @@ pub(super) fn parse_chat_request(
 )]
 pub(super) async fn completions(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let (parsed, chunks) = parse_completion_request(body.into())?;
+    let (parsed, chunks) = parse_completion_request(body)?;
     generation.generate_response(parsed, chunks).await
 }
 

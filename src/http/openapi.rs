@@ -37,8 +37,8 @@ use crate::http::router;
         forms::LogTilePath,
         forms::UiFileName,
         events::TextDeltaEvent,
-        events::ChatCompletionChunk,
-        events::TextCompletionChunk,
+        crate::http::openai::chunks::ChatCompletionChunk,
+        crate::http::openai::chunks::TextCompletionChunk,
     )),
 )]
 struct BaseOpenApiDocument;

@@ -31,6 +31,9 @@ use crate::messages::inference_router::{GenerationProgress, SealedAnswer};
 /// Chunks buffered for a slow client before backpressure pauses generation.
 const BUFFERED_CHUNKS_MAX: usize = 64;
 
+/// Size in bytes at which a write stops taking in further events that are ready.
+const WRITE_BYTES_MAX: usize = 32 << 10;
+
 /// Maximum wait for the first chunk before the response headers are sent.
 const HEADERS_DELAY_MAX: Duration = Duration::from_secs(1);
 
@@ -175,31 +178,44 @@ fn spawn_generation(
 }
 
 impl<S: ResponseEncoder> StreamingResponseState<S> {
-    /// Returns the next encoded events, which are never empty, or `None` at the end of the stream.
+    /// Waits for an event, and returns it together with all that are ready by then, for one write. Returns `None` at the
+    /// end of the stream.
     async fn next_encoded_events(&mut self) -> Option<String> {
         // Created outside the loop, so that chunks which the encoder omits cannot postpone the keep-alive.
-        let mut sign = std::pin::pin!(tokio::time::sleep(KEEP_ALIVE_INTERVAL));
+        let mut keep_alive = std::pin::pin!(tokio::time::sleep(KEEP_ALIVE_INTERVAL));
         while self.pending.is_empty() && !self.is_finished {
-            self.pending = tokio::select! {
+            tokio::select! {
                 progress = self.progress.recv() => match progress {
-                    Some(GenerationProgress::Chunk(piece)) => encode_chunk(&mut self.encoder, piece),
-                    Some(GenerationProgress::Queued(ahead)) => {
-                        self.encoder.encode_keep_alive(&format!("position {} in the queue", ahead + 1))
-                    }
+                    Some(progress) => self.encode_progress(progress),
                     None => {
                         self.is_finished = true;
-                        self.final_events().await
+                        self.pending = self.final_events().await;
                     }
                 },
                 () = self.readiness.wait_for_abort() => {
                     self.is_finished = true;
-                    self.encode_error(ApiError::shutting_down())
+                    self.pending = self.encode_error(ApiError::shutting_down());
                 }
-                () = &mut sign => self.encoder.encode_keep_alive(""),
-            };
+                () = &mut keep_alive => self.pending = self.encoder.encode_keep_alive(""),
+            }
+        }
+        while !self.is_finished
+            && self.pending.len() < WRITE_BYTES_MAX
+            && let Ok(progress) = self.progress.try_recv()
+        {
+            self.encode_progress(progress);
         }
         let events = std::mem::take(&mut self.pending);
         (!events.is_empty()).then_some(events)
+    }
+
+    fn encode_progress(&mut self, progress: GenerationProgress) {
+        self.pending += &match progress {
+            GenerationProgress::Chunk(chunk) => encode_chunk(&mut self.encoder, chunk),
+            GenerationProgress::Queued(ahead) => {
+                self.encoder.encode_keep_alive(&format!("position {} in the queue", ahead + 1))
+            }
+        };
     }
 
     async fn final_events(&mut self) -> String {

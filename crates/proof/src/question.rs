@@ -4,11 +4,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use sha2::{Digest as _, Sha256};
 use utoipa::ToSchema;
 
 use crate::answer::SignedToolCall;
 use crate::bytes::{self, HexError};
-use crate::digest::sha256_hex;
 
 /// Random salt for the hash of a question (model input), so that the envelope cannot be used to confirm a guessed question.
 /// The text form is 32 hex digits. The caller gets it beside the envelope, never inside.
@@ -32,7 +32,7 @@ impl Salt {
 
     /// Returns the hex SHA-256 of the salt's hex digits followed by `text`.
     pub fn hash(&self, text: &str) -> String {
-        sha256_hex((self.to_hex() + text).as_bytes())
+        bytes::to_hex(&Sha256::new().chain_update(self.to_hex()).chain_update(text).finalize())
     }
 }
 
@@ -132,10 +132,8 @@ impl Question {
     /// Returns the `prompt_hash` of an answer to this question: `sha256:` and the SHA-256 of the salt's hex digits
     /// followed by the question's canonical JSON (RFC 8785).
     pub fn salted_hash(&self, salt: Salt) -> String {
-        let mut salted = salt.to_hex().into_bytes();
         // Cannot fail: the fields are strings and booleans.
-        let _ = serde_json::to_writer(&mut salted, self);
-        format!("sha256:{}", sha256_hex(&salted))
+        format!("sha256:{}", salt.hash(&serde_json::to_string(self).unwrap_or_default()))
     }
 }
 

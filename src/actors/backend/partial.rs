@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 use std::mem::{replace, take};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use bizra_backends::model_server::ServerStream;
@@ -14,7 +15,7 @@ use bizra_domain::inference::{
     AnswerChunk, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
 };
 use tokio::sync::mpsc;
-use tokio::time::timeout_at;
+use tokio::time::{sleep_until, timeout_at};
 
 use crate::actors::backend::{AnswerInterruption, BackendAnswer};
 use crate::messages::addr::Deadline;
@@ -187,11 +188,16 @@ impl<'r> PartialAnswer<'r> {
         };
         self.send_model_info_chunk().await?;
         let (mut last, mut repeats, mut progress_at) = (String::new(), 0, Instant::now());
+        let mut expiry = pin!(sleep_until(deadline.instant()));
         loop {
-            let part = match timeout_at(deadline.instant(), answer.next()).await {
-                Ok(Ok(part)) => part,
-                Ok(Err(error)) => return self.finish_truncated_or_fail(error, repeats).await,
-                Err(_) => return self.on_timeout().await,
+            let part = tokio::select! {
+                biased;
+                part = answer.next() => part,
+                () = &mut expiry => return self.on_timeout().await,
+            };
+            let part = match part {
+                Ok(part) => part,
+                Err(error) => return self.finish_truncated_or_fail(error, repeats).await,
             };
             if let GenerationEvent::Text(text) | GenerationEvent::Thought(text) = &part {
                 self.time_to_first_token.get_or_insert_with(|| self.began.elapsed());

@@ -7,7 +7,8 @@
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
 use crate::http::error_shape;
@@ -16,28 +17,128 @@ use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::shape::{
-    BizraResponseMetadata, CompletionEndpoint, CompletionResponseFields, OpenAiUsage,
-    build_response, now_unix_s,
+    BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, CompletionResponseFields,
+    OpenAiUsage, build_response, now_unix_s,
 };
 use crate::http::openai::tools::OpenAiToolCall;
+use crate::http::openapi::forms::{AnyJson, FinishReasonName};
 
 /// Sentinel event that ends the stream.
 const DONE: &str = "data: [DONE]\n\n";
 
-#[derive(Serialize)]
-struct FinalChunkWithMetadata {
+/// Chunk of a streamed chat completion.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::http) struct ChatCompletionChunk<'c> {
+    /// Fields common to all chunks. `model` is the requested model until the serving model is known.
     #[serde(flatten)]
-    chunk: Value,
-    bizra: BizraResponseMetadata,
+    head: &'c CompletionCommonFields,
+    /// The choice's delta; empty in the usage chunk.
+    #[schema(max_items = 1)]
+    choices: Vec<ChatChunkChoice>,
+    /// Token usage. With `stream_options.include_usage`, set in the last chunk and null in earlier ones; otherwise
+    /// absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<OpenAiUsage>)]
+    usage: Option<Option<OpenAiUsage>>,
+    /// Routing details and the signed envelope; only in the chunk with a `finish_reason`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bizra: Option<BizraResponseMetadata>,
+}
+
+/// Choice of a chat completion chunk.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = OpenAiChatChunkChoice)]
+struct ChatChunkChoice {
+    /// Index of the choice; always 0.
+    index: u32,
+    /// New content of the message.
+    delta: OpenAiDelta,
+    /// Log probabilities of all tokens, in the chunk with a `finish_reason`; null unless requested.
+    #[schema(value_type = Option<AnyJson>, required)]
+    logprobs: Value,
+    /// Reason why generation stopped; null until then.
+    #[schema(value_type = Option<FinishReasonName>, required)]
+    finish_reason: Option<&'static str>,
+}
+
+/// New content of the assistant message; empty in the chunk with a `finish_reason`.
+#[derive(Debug, Default, Serialize, ToSchema)]
+#[schema(as = OpenAiDelta, examples(json!({ "content": " the number" })))]
+struct OpenAiDelta {
+    /// `assistant`, in the first chunk only.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    role: Option<String>,
+    /// Newly generated text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content: Option<String>,
+    /// Newly generated reasoning.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reasoning_content: Option<String>,
+    /// One complete tool call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tool_calls: Option<Vec<OpenAiToolCallDelta>>,
+}
+
+/// Tool call in a stream.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = OpenAiCallDelta)]
+struct OpenAiToolCallDelta {
+    /// Zero-based index among the answer's tool calls.
+    index: usize,
+    /// Id, function name and arguments of the tool call.
+    #[serde(flatten)]
+    call: OpenAiToolCall,
+}
+
+/// Chunk of a streamed text completion.
+#[derive(Debug, Serialize, ToSchema)]
+pub(in crate::http) struct TextCompletionChunk<'c> {
+    /// Fields common to all chunks. `model` is the requested model until the serving model is known.
+    #[serde(flatten)]
+    head: &'c CompletionCommonFields,
+    /// The choice's new text; empty in the usage chunk.
+    #[schema(max_items = 1)]
+    choices: Vec<TextChunkChoice>,
+    /// Token usage. With `stream_options.include_usage`, set in the last chunk and null in earlier ones; otherwise
+    /// absent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<OpenAiUsage>)]
+    usage: Option<Option<OpenAiUsage>>,
+    /// Routing details and the signed envelope; only in the chunk with a `finish_reason`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bizra: Option<BizraResponseMetadata>,
+}
+
+/// Choice of a text completion chunk.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = OpenAiTextChunkChoice)]
+struct TextChunkChoice {
+    /// Index of the choice; always 0.
+    index: u32,
+    /// Newly generated text.
+    #[schema(example = " the number")]
+    text: String,
+    /// Log probabilities of all tokens, in the chunk with a `finish_reason`; null unless requested.
+    #[schema(value_type = Option<AnyJson>, required)]
+    logprobs: Value,
+    /// Reason why generation stopped; null until then.
+    #[schema(value_type = Option<FinishReasonName>, required)]
+    finish_reason: Option<&'static str>,
+}
+
+/// Fields of the chunk that ends a choice.
+#[derive(Debug, Default)]
+struct ChoiceEnd {
+    finish_reason: Option<&'static str>,
+    logprobs: Value,
+    bizra: Option<BizraResponseMetadata>,
 }
 
 /// Encodes an answer as OpenAI completion chunks or as a single response.
 #[derive(Debug)]
 pub(in crate::http) struct OpenAiCompletionEncoder {
     endpoint: CompletionEndpoint,
-    id: String,
-    created_s: u64,
-    model: String,
+    head: CompletionCommonFields,
     has_usage: bool,
     /// Echoed prompt that precedes the completion; empty unless `echo` is set.
     prompt: String,
@@ -46,9 +147,17 @@ pub(in crate::http) struct OpenAiCompletionEncoder {
 impl OpenAiCompletionEncoder {
     /// Creates an encoder for a request with these parameters.
     pub(super) fn new(endpoint: CompletionEndpoint, parameters: &OpenAiParameters) -> Self {
-        let (model, has_usage) = (parameters.model().to_owned(), parameters.wants_usage_chunk());
-        let (id, prompt) = (String::new(), String::new());
-        Self { endpoint, id, created_s: now_unix_s(), model, has_usage, prompt }
+        let head = CompletionCommonFields {
+            id: String::new(),
+            object: match endpoint {
+                CompletionEndpoint::Chat => "chat.completion.chunk",
+                CompletionEndpoint::Completion => "text_completion",
+            },
+            created: now_unix_s(),
+            model: parameters.model().to_owned(),
+            system_fingerprint: None,
+        };
+        Self { endpoint, head, has_usage: parameters.wants_usage_chunk(), prompt: String::new() }
     }
 
     /// Makes the completion start with `prompt` (OpenAI's `echo`).
@@ -56,34 +165,25 @@ impl OpenAiCompletionEncoder {
         Self { prompt, ..self }
     }
 
-    /// Builds a chunk's `choices` array, from `delta` for chat and from `text` for text completions.
-    fn choices_json(&self, delta: Value, text: &str, finish_reason: Option<&str>) -> Value {
-        let new = match self.endpoint {
-            CompletionEndpoint::Chat => ("delta", delta),
-            CompletionEndpoint::Completion => ("text", text.into()),
-        };
-        let mut choice = json!({ "index": 0, "logprobs": null, "finish_reason": finish_reason });
-        choice[new.0] = new.1;
-        json!([choice])
+    /// Encodes a chunk with one choice. A text completion has only the `content` of `delta`.
+    fn encode_chunk(&self, delta: OpenAiDelta, end: ChoiceEnd) -> String {
+        let ChoiceEnd { finish_reason, logprobs, bizra } = end;
+        let (head, usage) = (&self.head, self.has_usage.then_some(None));
+        match self.endpoint {
+            CompletionEndpoint::Chat => {
+                let choices = vec![ChatChunkChoice { index: 0, delta, logprobs, finish_reason }];
+                sse_event(None, &ChatCompletionChunk { head, choices, usage, bizra })
+            }
+            CompletionEndpoint::Completion => {
+                let text = delta.content.unwrap_or_default();
+                let choices = vec![TextChunkChoice { index: 0, text, logprobs, finish_reason }];
+                sse_event(None, &TextCompletionChunk { head, choices, usage, bizra })
+            }
+        }
     }
 
-    fn chunk_json(&self, choices: Value) -> Value {
-        let mut chunk = json!({
-            "id": self.id,
-            "object": match self.endpoint {
-                CompletionEndpoint::Chat => "chat.completion.chunk",
-                CompletionEndpoint::Completion => "text_completion",
-            },
-            "created": self.created_s,
-            "model": self.model,
-            "system_fingerprint": null,
-            "choices": choices,
-        });
-        // With `include_usage`, every chunk before the usage chunk has `usage: null`.
-        if self.has_usage {
-            chunk["usage"] = Value::Null;
-        }
-        chunk
+    fn encode_delta(&self, delta: OpenAiDelta) -> String {
+        self.encode_chunk(delta, ChoiceEnd::default())
     }
 }
 
@@ -95,72 +195,58 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
-        self.id = self.endpoint.completion_id(id);
-        match self.endpoint {
-            CompletionEndpoint::Chat => {
-                let delta = json!({ "role": "assistant", "content": "" });
-                sse_event(None, &self.chunk_json(self.choices_json(delta, "", None)))
-            }
-            // Text completions have no role chunk.
-            CompletionEndpoint::Completion if self.prompt.is_empty() => String::new(),
-            CompletionEndpoint::Completion => sse_event(
-                None,
-                &self.chunk_json(self.choices_json(Value::Null, &self.prompt, None)),
-            ),
+        self.head.id = self.endpoint.completion_id(id);
+        // Text completions have no role chunk.
+        if self.endpoint == CompletionEndpoint::Completion && self.prompt.is_empty() {
+            return String::new();
         }
+        let (role, content) = (Some("assistant".to_owned()), Some(self.prompt.clone()));
+        self.encode_delta(OpenAiDelta { role, content, ..OpenAiDelta::default() })
     }
 
     fn record_model_and_prompt_tokens(&mut self, model: String, _: usize) {
-        self.model = model;
+        self.head.model = model;
     }
 
     fn reasoning_delta(&mut self, thought: String) -> String {
-        match self.endpoint {
-            // Field name used by DeepSeek, llama.cpp and vLLM.
-            CompletionEndpoint::Chat => {
-                let delta = json!({ "reasoning_content": thought });
-                sse_event(None, &self.chunk_json(self.choices_json(delta, "", None)))
-            }
-            CompletionEndpoint::Completion => String::new(),
+        if self.endpoint == CompletionEndpoint::Completion {
+            return String::new();
         }
+        // Field name used by DeepSeek, llama.cpp and vLLM.
+        self.encode_delta(OpenAiDelta {
+            reasoning_content: Some(thought),
+            ..OpenAiDelta::default()
+        })
     }
 
     fn text_delta(&mut self, text: String) -> String {
-        sse_event(
-            None,
-            &self.chunk_json(self.choices_json(json!({ "content": text }), &text, None)),
-        )
+        self.encode_delta(OpenAiDelta { content: Some(text), ..OpenAiDelta::default() })
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
         let parts = CompletionResponseFields::from(finished);
-        let usage = json!(OpenAiUsage::from(&parts));
-        self.model = parts.model;
+        let usage = Some(Some(OpenAiUsage::from(&parts)));
+        self.head.model = parts.model;
         let mut events = String::new();
         for (index, call) in parts.calls.into_iter().enumerate() {
-            let mut call = json!(OpenAiToolCall::from(call));
-            call["index"] = index.into();
-            let choice = self.choices_json(json!({ "tool_calls": [call] }), "", None);
-            events.push_str(&sse_event(None, &self.chunk_json(choice)));
+            let tool_calls = Some(vec![OpenAiToolCallDelta { index, call: call.into() }]);
+            events += &self.encode_delta(OpenAiDelta { tool_calls, ..OpenAiDelta::default() });
         }
-        let mut last = self.chunk_json(self.choices_json(json!({}), "", Some(parts.finish_reason)));
-        last["choices"][0]["logprobs"] = match self.endpoint {
+        self.head.system_fingerprint = parts.fingerprint;
+        let logprobs = match self.endpoint {
             CompletionEndpoint::Chat => chat_logprobs(&parts.logprobs),
             CompletionEndpoint::Completion => text_completion_logprobs(&parts.logprobs),
         };
-        last["system_fingerprint"] = parts.fingerprint.clone().into();
-        events.push_str(&sse_event(
-            None,
-            &JsonText::from_serializable(&FinalChunkWithMetadata {
-                chunk: last,
-                bizra: parts.proof,
-            }),
-        ));
+        let end = ChoiceEnd {
+            finish_reason: Some(parts.finish_reason),
+            logprobs,
+            bizra: Some(parts.proof),
+        };
+        events += &self.encode_chunk(OpenAiDelta::default(), end);
         if self.has_usage {
-            let mut end = self.chunk_json(json!([]));
-            end["system_fingerprint"] = parts.fingerprint.into();
-            end["usage"] = usage;
-            events.push_str(&sse_event(None, &end));
+            // Without choices, the chunks of both endpoints have the same shape.
+            let (head, choices) = (&self.head, Vec::new());
+            events += &sse_event(None, &ChatCompletionChunk { head, choices, usage, bizra: None });
         }
         events + DONE
     }

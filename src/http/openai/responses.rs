@@ -10,11 +10,11 @@ use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, estimate};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape;
@@ -147,9 +147,8 @@ pub(in crate::http) struct ResponseObject {
 )]
 pub(in crate::http) async fn create(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Map<String, Value>>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let body = Value::Object(body);
     let how = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS)?;
     let request: ResponsesRequest = deserialize_value(&body)?;
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
@@ -677,13 +676,17 @@ impl ResponsesEncoder {
         }
         let index = self.items.len() - 1;
         self.items[index].1.push_str(&text);
-        let name = format!("{}.delta", kind.part_type());
-        events
-            + &self.encode_content_part_event(
-                &name,
-                index,
-                json!({ "delta": text, "logprobs": [] }),
-            )
+        let event = TextDeltaEvent {
+            r#type: ["response.", kind.part_type(), ".delta"].concat(),
+            delta: text,
+            logprobs: [],
+            output_index: index,
+            content_index: 0,
+            item_id: self.item_id(index),
+            sequence_number: self.sequence,
+        };
+        self.sequence += 1;
+        events + &sse_event(Some(&event.r#type), &event)
     }
 
     /// Emits the `done` events of the reasoning or message `item` at `index`.
@@ -701,6 +704,18 @@ impl ResponsesEncoder {
                 json!({ "output_index": index, "item": item }),
             )
     }
+}
+
+/// Event with newly generated text or reasoning.
+#[derive(Debug, Serialize)]
+struct TextDeltaEvent {
+    r#type: String,
+    delta: String,
+    logprobs: [(); 0],
+    output_index: usize,
+    content_index: usize,
+    item_id: String,
+    sequence_number: u64,
 }
 
 impl ResponseEncoder for ResponsesEncoder {

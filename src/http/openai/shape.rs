@@ -97,16 +97,16 @@ pub(in crate::http) struct TextCompletion {
 pub(in crate::http) struct CompletionCommonFields {
     /// Completion ID, with the 32 hex digits of the envelope ID. `/api/v1/pci/envelope/{id}` accepts it to look up the
     /// proof.
-    id: String,
+    pub(super) id: String,
     /// Object type, such as `chat.completion`.
-    object: &'static str,
+    pub(super) object: &'static str,
     /// Creation time, in Unix seconds.
-    created: u64,
+    pub(super) created: u64,
     /// Model that generated the answer.
-    model: String,
+    pub(super) model: String,
     /// Digest of the model, if its backend reports one.
     #[schema(required)]
-    system_fingerprint: Option<String>,
+    pub(super) system_fingerprint: Option<String>,
 }
 
 /// One choice of a chat completion.

@@ -11,6 +11,7 @@ use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_domain::text_stream::StopStringDecoder;
 use bizra_engine::sampler::REPEAT_LAST_N;
+use futures_util::FutureExt;
 use reqwest::Response;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -117,21 +118,23 @@ impl OpenAiEventStream {
         if self.is_stopped {
             return Ok(self.finish_at_stop_sequence());
         }
-        let mut until = Instant::now() + self.token_timeout();
+        let mut timeout_at = None;
         loop {
             while let Some(event) =
                 self.events.next_event().map_err(|error| self.invalid_response_error(&error))?
             {
                 // Only events reset the timeout; keep-alive comments are not progress.
-                until = Instant::now() + self.timeouts.between_tokens;
+                timeout_at = None;
                 if let Some(part) = self.handle_event(&event)? {
                     return Ok(part);
                 }
             }
+            let wait = match self.finish {
+                Some(_) => self.token_timeout().min(USAGE_TIMEOUT),
+                None => self.token_timeout(),
+            };
             let Some(answer) = &mut self.response else { return self.handle_eof() };
-            if self.finish.is_some() {
-                until = until.min(Instant::now() + USAGE_TIMEOUT);
-            }
+            let until = *timeout_at.get_or_insert_with(|| Instant::now() + wait);
             match tokio::time::timeout_at(until, answer.chunk()).await {
                 Ok(Ok(Some(bytes))) => {
                     self.events
@@ -285,6 +288,10 @@ impl OpenAiEventStream {
     /// Discards the rest of the response in the background, so that the connection can be reused.
     fn drain_in_background(&mut self) {
         let Some(mut answer) = self.response.take() else { return };
+        // The end has usually arrived with the last event.
+        if let Some(Ok(None)) = answer.chunk().now_or_never() {
+            return;
+        }
         let rest = async move { while let Ok(Some(_)) = answer.chunk().await {} };
         tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, rest));
     }
@@ -327,6 +334,8 @@ pub(super) async fn read_complete_response(
     mut options: ResponsePostprocessOptions,
 ) -> Result<[GenerationEvent; 3], ServerError> {
     let body = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
+    let body =
+        String::from_utf8(body).map_err(|error| ServerError::Unreadable(error.to_string()))?;
     let delta = parse_completion(&body)?;
     let mut calls = ToolCallAccumulator::default();
     let called: usize = delta.calls.into_iter().map(|call| calls.add(call)).sum();

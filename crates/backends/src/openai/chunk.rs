@@ -6,8 +6,9 @@ use bizra_domain::inference::logprobs::{LOGPROB_MIN, TOP_LOGPROBS_MAX, TokenLogp
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::sse::SseEvent;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::upstream::{classify_server_error, extract_error_message};
 
@@ -138,36 +139,40 @@ impl ChunkUsage {
     }
 }
 
-/// Wire format of a chunk or complete response. Fields that servers omit or vary are optional or untyped.
+/// Wire format of a chunk or complete response. Fields that servers omit or vary are optional or
+/// left unparsed until needed.
 #[derive(Deserialize)]
-struct RawCompletionChunk {
-    choices: Option<Vec<ChunkChoice>>,
-    #[serde(default)]
-    model: Value,
-    #[serde(default)]
-    usage: Value,
+struct RawCompletionChunk<'j> {
+    #[serde(borrow)]
+    choices: Option<Vec<ChunkChoice<'j>>>,
+    #[serde(borrow)]
+    model: Option<&'j RawValue>,
+    #[serde(borrow)]
+    usage: Option<&'j RawValue>,
     /// Prefill progress; a llama.cpp extension, as is `timings`.
-    #[serde(default)]
-    prompt_progress: Value,
-    #[serde(default)]
-    timings: Value,
+    #[serde(borrow)]
+    prompt_progress: Option<&'j RawValue>,
+    #[serde(borrow)]
+    timings: Option<&'j RawValue>,
     /// The response's `object` field. Some servers mark an error there; others use the `error` or `detail` field.
-    #[serde(default)]
-    object: Value,
+    #[serde(borrow)]
+    object: Option<&'j RawValue>,
     error: Option<IgnoredAny>,
     detail: Option<IgnoredAny>,
 }
 
-impl RawCompletionChunk {
+impl RawCompletionChunk<'_> {
     /// Whether this chunk is certainly not an error response. Only chunks that might be one are parsed again as a
     /// `Value`.
     fn is_clearly_not_error(&self) -> bool {
-        self.choices.is_some() && self.error.or(self.detail).is_none() && self.object != "error"
+        self.choices.is_some()
+            && self.error.or(self.detail).is_none()
+            && self.object.is_none_or(|it| it.get() != "\"error\"")
     }
 }
 
 #[derive(Deserialize)]
-struct ChunkChoice {
+struct ChunkChoice<'j> {
     index: Option<u64>,
     /// Message increment, in a streamed chat response.
     delta: Option<ChunkMessage>,
@@ -176,14 +181,14 @@ struct ChunkChoice {
     /// Generated text, in a text completion (streamed or not).
     text: Option<String>,
     finish_reason: Option<String>,
-    #[serde(default)]
-    logprobs: Value,
+    #[serde(borrow)]
+    logprobs: Option<&'j RawValue>,
     /// vLLM's matched stop string or stop token id.
-    #[serde(default)]
-    stop_reason: Value,
+    #[serde(borrow)]
+    stop_reason: Option<&'j RawValue>,
     /// SGLang's matched stop string or stop token id.
-    #[serde(default)]
-    matched_stop: Value,
+    #[serde(borrow)]
+    matched_stop: Option<&'j RawValue>,
 }
 
 #[derive(Deserialize)]
@@ -264,20 +269,20 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
             object.as_ref().and_then(extract_error_message).unwrap_or_else(|| data.to_owned());
         return Err(classify_server_error(&reason));
     }
-    parse_completion(data.as_bytes()).map(CompletionStreamEvent::Delta)
+    parse_completion(data).map(CompletionStreamEvent::Delta)
 }
 
 /// Parses the JSON of a streamed chunk or a complete response.
 ///
 /// # Errors
 /// As [`parse_event`].
-pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
+pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
     let unreadable = |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
     let wire =
-        match serde_json::from_slice(json).ok().filter(RawCompletionChunk::is_clearly_not_error) {
+        match serde_json::from_str(json).ok().filter(RawCompletionChunk::is_clearly_not_error) {
             Some(wire) => wire,
             None => {
-                let object: Value = serde_json::from_slice(json).map_err(unreadable)?;
+                let object: Value = serde_json::from_str(json).map_err(unreadable)?;
                 if let Some(reason) = extract_error_message(&object) {
                     return Err(classify_server_error(&reason));
                 }
@@ -285,12 +290,12 @@ pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
                     let reason = "invalid completion chunk: missing both `choices` and `usage`";
                     return Err(ServerError::Unreadable(reason.to_owned()));
                 }
-                serde_json::from_value(object).map_err(unreadable)?
+                serde_json::from_str(json).map_err(unreadable)?
             }
         };
     let timed = || {
-        let count =
-            |key: &str| wire.timings[key].as_u64().and_then(|count| usize::try_from(count).ok());
+        let timings: Value = parse_field(wire.timings)?;
+        let count = |key: &str| timings[key].as_u64().and_then(|count| usize::try_from(count).ok());
         let (cached_tokens, completion_tokens) = (count("cache_n"), count("predicted_n"));
         Some(ChunkUsage {
             prompt_tokens: Some(count("prompt_n")?.saturating_add(cached_tokens.unwrap_or(0))),
@@ -298,20 +303,21 @@ pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
             completion_tokens,
         })
     };
-    let usage = wire.usage.is_object().then(|| ChunkUsage::from_json(&wire.usage)).or_else(timed);
-    let prompt_tokens = wire.prompt_progress["total"].as_u64();
-    let named = |word: &Value| word.as_str().filter(|word| !word.is_empty()).map(str::to_owned);
-
+    let usage = parse_field(wire.usage).filter(Value::is_object);
+    let usage = usage.map(|it| ChunkUsage::from_json(&it)).or_else(timed);
+    let prompt_tokens =
+        parse_field(wire.prompt_progress).and_then(|it: Value| it["total"].as_u64());
+    let named = |field| parse_field(field).filter(|it: &String| !it.is_empty());
     let mut delta = ChunkDelta {
         usage,
-        model: serde_json::from_value(wire.model).ok().filter(|it: &String| !it.is_empty()),
+        model: named(wire.model),
         prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
         ..ChunkDelta::default()
     };
     // Only one choice was requested.
     let choices = wire.choices.into_iter().flatten();
     for choice in choices.filter(|choice| choice.index.unwrap_or_default() == 0) {
-        let ended = named(&choice.stop_reason).or_else(|| named(&choice.matched_stop));
+        let ended = named(choice.stop_reason).or_else(|| named(choice.matched_stop));
         delta.stop_sequence = delta.stop_sequence.or(ended);
         let message = choice.delta.or(choice.message);
         let (content, calls) = match message {
@@ -323,10 +329,12 @@ pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
         };
         let text = content.map(ChunkContent::into_text).or(choice.text).unwrap_or_default();
         // Log probabilities of reasoning tokens are not returned.
-        if !text.is_empty() {
-            delta.logprobs.extend(parse_logprobs(&choice.logprobs));
+        if !text.is_empty()
+            && let Some(logprobs) = parse_field(choice.logprobs)
+        {
+            delta.logprobs.extend(parse_logprobs(&logprobs));
         }
-        delta.text.push_str(&text);
+        delta.text = if delta.text.is_empty() { text } else { delta.text + &text };
         delta.calls.extend(calls.into_iter().flatten().map(ToolCallDelta::from));
         // Some servers send an empty one until the end.
         if let Some(word) = choice.finish_reason.filter(|word| !word.is_empty()) {
@@ -334,6 +342,11 @@ pub fn parse_completion(json: &[u8]) -> Result<ChunkDelta, ServerError> {
         }
     }
     Ok(delta)
+}
+
+/// Parses an optional field; `None` if it has another type, since statistics must not fail an answer.
+fn parse_field<T: DeserializeOwned>(field: Option<&RawValue>) -> Option<T> {
+    serde_json::from_str(field?.get()).ok()
 }
 
 /// Parses log probabilities: a token array (under `content` in chats), or the parallel arrays of OpenAI's completions
