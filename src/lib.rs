@@ -122,6 +122,7 @@ pub mod http {
     mod health;
     mod history;
     mod identity;
+    pub mod in_process;
     mod inference;
     mod infill;
     mod ledger;

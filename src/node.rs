@@ -44,6 +44,9 @@ use crate::actors::{
 use crate::adapters::constitution_file::read;
 use crate::adapters::webhook::Webhook;
 use crate::gate_runner::GateRunner;
+use crate::http::app::AppState;
+pub use crate::http::error::ApiError;
+pub use crate::http::in_process::InProcessClient;
 use crate::logging;
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Deadline;
@@ -85,7 +88,8 @@ pub struct Node {
 #[derive(Debug)]
 pub struct InProcessNode {
     root: RootSupervisor,
-    handles: ActorHandles,
+    /// Actor addresses and the other handler state for in-process API calls.
+    app: AppState,
     grace: Duration,
     store: StoreCloseGuard,
     /// Lock on the data directory, held until the store is closed.
@@ -459,12 +463,13 @@ async fn start_actors<T>(
     ];
     let (http_child, opened) = build_http_actor(&plan, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
+    let app = InProcessClient::state(config, handles, metrics.clone(), embedder.id().clone());
     let settings = plan.supervisor_settings();
     let root =
         RootSupervisor::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
     let grace =
         Duration::from_secs(config.supervisor.shutdown_seconds).saturating_sub(drain_timeout);
-    Ok((InProcessNode { root, handles, grace, store: StoreCloseGuard(store), _lock: lock }, opened))
+    Ok((InProcessNode { root, app, grace, store: StoreCloseGuard(store), _lock: lock }, opened))
 }
 
 impl Node {
@@ -481,6 +486,11 @@ impl Node {
     /// Returns the actor addresses for use outside the supervision tree.
     pub fn handles(&self) -> &ActorHandles {
         self.embedded.handles()
+    }
+
+    /// Creates a client that calls the API without a socket.
+    pub fn client(&self) -> InProcessClient {
+        self.embedded.client()
     }
 
     /// Waits until the node exits, which happens when a critical actor exhausts its restart budget.
@@ -518,7 +528,12 @@ impl Node {
 impl InProcessNode {
     /// Returns the actor addresses for use outside the supervision tree.
     pub fn handles(&self) -> &ActorHandles {
-        &self.handles
+        &self.app.handles
+    }
+
+    /// Creates a client that calls the API without a socket. This builds a router, so reuse the client.
+    pub fn client(&self) -> InProcessClient {
+        InProcessClient::new(self.app.clone())
     }
 
     /// Waits until the node exits, which happens when a critical actor exhausts its restart budget.
@@ -540,7 +555,7 @@ impl InProcessNode {
     /// Returns the node id for the startup log; empty if the identity actor does not reply.
     async fn node_id(&self) -> String {
         let wait = Deadline::after(CALL_TIMEOUT);
-        let active = self.handles.identity.active(wait).await;
+        let active = self.handles().identity.active(wait).await;
         active.map(|identity| identity.node_id.to_string()).unwrap_or_default()
     }
 }

@@ -96,8 +96,10 @@ async fn read_and_parse<T: Send + 'static>(
     if bytes.len() <= LARGE_BYTES {
         return parse(shape, &bytes);
     }
+    // In-process calls have no size limit.
+    let is_limited = limits.body_bytes_max < usize::MAX;
     let parsed = tokio::task::spawn_blocking(move || {
-        if json_value_count_upper_bound(&bytes) > VALUES_MAX {
+        if is_limited && json_value_count_upper_bound(&bytes) > VALUES_MAX {
             let error = format!("the body has more than {VALUES_MAX} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));
         }

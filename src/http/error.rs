@@ -50,6 +50,7 @@ struct ApiErrorInner {
     inner: Option<String>,
     /// Additional keys that an endpoint includes in its error responses.
     extra: Map<String, Value>,
+    call_error: Option<CallError>,
 }
 
 impl ApiError {
@@ -70,6 +71,7 @@ impl ApiError {
             retry_after_s: None,
             inner: None,
             extra: Map::new(),
+            call_error: None,
         }))
     }
 
@@ -189,18 +191,23 @@ impl ApiError {
     }
 
     /// Returns the `details` field, which is often the JSON path of the invalid value.
-    pub(super) fn details(&self) -> Option<&str> {
+    pub fn details(&self) -> Option<&str> {
         self.0.details.as_deref()
     }
 
     /// Returns the error message and the additional top-level keys of the response body.
-    pub(super) fn message_and_extra_body_fields(&self) -> (&str, &Map<String, Value>) {
+    pub fn message_and_extra_body_fields(&self) -> (&str, &Map<String, Value>) {
         (&self.0.error, &self.0.extra)
     }
 
     /// Returns the internal reason, which is only for the log.
     pub fn log_only_reason(&self) -> Option<&str> {
         self.0.inner.as_deref()
+    }
+
+    /// Returns the failed actor call that caused this error, if any.
+    pub fn call_error(&self) -> Option<&CallError> {
+        self.0.call_error.as_ref()
     }
 
     /// Renders the JSON body that the caller receives.
@@ -270,11 +277,13 @@ pub(super) fn invalid_hex(path: &str, error: &impl ToString) -> ApiError {
 
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
-        match error {
+        let mut converted = match error {
             CallError::Busy { .. } => Self::unavailable("ACTOR_BUSY", error.to_string()),
             CallError::Down { .. } => Self::unavailable("ACTOR_DOWN", error.to_string()),
             CallError::Timeout { .. } => Self::timeout().with_details(error.to_string()),
-        }
+        };
+        converted.0.call_error = Some(error);
+        converted
     }
 }
 

@@ -34,7 +34,7 @@ impl RequestId {
         is_ascii_identifier(text, b"._-", LENGTH_MAX).then(|| Self(text.into()))
     }
 
-    fn random() -> Self {
+    pub(super) fn random() -> Self {
         // If the OS random generator fails, a non-unique ID is better than a failed request.
         static KEY: LazyLock<[u8; 32]> = LazyLock::new(|| random_bytes().unwrap_or_default());
         static COUNT: AtomicU64 = AtomicU64::new(0);

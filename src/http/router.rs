@@ -180,6 +180,12 @@ pub fn router(app: AppState) -> Router {
     with_middleware(&app, operations.merge(sockets))
 }
 
+/// Builds a router of the bare handlers, for callers that need neither authorization nor limits.
+pub(super) fn router_without_middleware(app: AppState) -> Router {
+    let routers = ROUTE_TABLE.operations.iter().map(|group| group.router.clone());
+    routers.fold(Router::new(), Router::merge).with_state(app)
+}
+
 impl RouteGroup {
     /// Lets clients call this group's routes with an API key. Such routes must reveal nothing about other clients.
     pub(super) fn allow_api_keys(self) -> Self {

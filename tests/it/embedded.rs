@@ -50,6 +50,12 @@ async fn an_embedded_node_is_unreachable_from_outside() {
         public_key: signed.public_key.to_hex(),
     };
     assert_eq!(embedded.handles().identity.verify(wait(), vec![claim]).await.unwrap(), [Ok(())]);
+    // Privileged endpoints need no token, and errors arrive as values.
+    let client = embedded.client();
+    let call = |path| client.call("POST", path, r#"{"label":"second"}"#.to_owned(), wait());
+    assert_eq!(call("/api/v1/identity/generate").await.unwrap()["label"], "second");
+    assert_eq!(call("/api/v1/actors/nobody/stop").await.unwrap_err().code(), "ACTOR_UNKNOWN");
+    assert_eq!(call("/nowhere").await.unwrap_err().code(), "NOT_FOUND");
     embedded.shutdown().await;
 }
 
