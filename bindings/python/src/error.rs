@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use serde_json::Value;
 
@@ -26,6 +27,8 @@ pub(crate) enum ExceptionClass {
     StorageError,
     /// A bug in this package.
     InternalError,
+    /// An argument of the wrong type. This built-in class has neither code nor details.
+    TypeError,
 }
 
 impl ExceptionClass {
@@ -39,6 +42,7 @@ impl ExceptionClass {
             Self::Forbidden => "Forbidden",
             Self::StorageError => "StorageError",
             Self::InternalError => "InternalError",
+            Self::TypeError => "TypeError",
         }
     }
 }
@@ -87,12 +91,20 @@ impl Error {
         Self { code: Some(code.into()), ..self }
     }
 
-    /// Attaches details, which must be a JSON object.
-    pub(crate) fn with_details(self, details: Value) -> Self {
-        Self { details: Some(Box::new(details)), ..self }
+    /// Replaces the message.
+    pub(crate) fn with_message(self, message: String) -> Self {
+        Self { message, ..self }
+    }
+
+    /// Attaches details, which must be a JSON object. `None` changes nothing.
+    pub(crate) fn with_details(self, details: impl Into<Option<Value>>) -> Self {
+        Self { details: details.into().map(Box::new).or(self.details), ..self }
     }
 
     fn into_py_err(self, py: Python<'_>) -> PyResult<PyErr> {
+        if self.family == ExceptionClass::TypeError {
+            return Ok(PyTypeError::new_err(self.message));
+        }
         let class = py.import("bizra._errors")?.getattr(self.family.name())?;
         let details = self.details.map(|details| json_to_python(py, &details)).transpose()?;
         Ok(PyErr::from_value(class.call1((self.message, self.code, details))?))

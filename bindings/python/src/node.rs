@@ -2,45 +2,41 @@
 //!
 //! The `Py*Handle` types are the low-level interface behind the public classes in `bizra/node`. Each slow operation
 //! returns a [`call::Call`], which Python waits for by blocking or in an event loop.
+//!
+//! Most operations go through the handlers of the HTTP API. Signing, verifying, sealing, gate checks and generation call
+//! their actors directly, which allows batches, binary input and streaming without JSON.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use bizra_omega::config::{CliConfigOverrides, Config, ValueSource};
 use bizra_omega::engine_program;
+use bizra_omega::node::ApiError;
 use pyo3::prelude::*;
 use serde_json::Value;
 
+use self::answers::{JsonCallOutput, PyConvertibleResult};
 use self::call::{Call, IntoPythonResult};
 use self::data_dir::NodeDataDir;
 use self::envelopes::PyEnvelopesHandle;
-use self::federation::PyFederationHandle;
 use self::gates::PyGatesHandle;
 use self::identity::PyIdentityHandle;
 use self::inference::{PyAnswerStream, PyInferenceHandle};
-use self::keys::PyApiKeysHandle;
 use self::loops::EventLoopNotifier;
-use self::patterns::PyPatternMemoryHandle;
-use self::preferences::PyPreferencesHandle;
-use self::running::RunningNodeHandle;
+use self::running::{RunningNodeHandle, deadline_from_timeout};
 use crate::error::{Error, Result, run_catching_panic};
 
-mod actors;
 mod answers;
 mod call;
 mod data_dir;
 mod envelopes;
 mod failure;
-mod federation;
 mod gates;
 mod identity;
 mod inference;
 mod input;
-mod keys;
 mod lanes;
 mod loops;
-mod patterns;
-mod preferences;
 mod process;
 mod running;
 
@@ -53,10 +49,6 @@ pub(crate) fn register_node_bindings(module: &Bound<'_, PyModule>) -> PyResult<(
     module.add_class::<PyEnvelopesHandle>()?;
     module.add_class::<PyInferenceHandle>()?;
     module.add_class::<PyAnswerStream>()?;
-    module.add_class::<PyFederationHandle>()?;
-    module.add_class::<PyApiKeysHandle>()?;
-    module.add_class::<PyPatternMemoryHandle>()?;
-    module.add_class::<PyPreferencesHandle>()?;
     module.add_function(wrap_pyfunction!(start_node, module)?)?;
     module.add_function(wrap_pyfunction!(run_engine, module)?)?;
     module.add_function(wrap_pyfunction!(process::stop_all, module)?)
@@ -98,26 +90,6 @@ impl PyNodeHandle {
         PyInferenceHandle(self.0.clone(), inference::localhost_client_identity())
     }
 
-    #[getter]
-    fn federation(&self) -> PyFederationHandle {
-        PyFederationHandle(self.0.clone())
-    }
-
-    #[getter]
-    fn keys(&self) -> PyApiKeysHandle {
-        PyApiKeysHandle(self.0.clone())
-    }
-
-    #[getter]
-    fn preferences(&self) -> PyPreferencesHandle {
-        PyPreferencesHandle(self.0.clone())
-    }
-
-    #[getter]
-    fn patterns(&self) -> PyPatternMemoryHandle {
-        PyPatternMemoryHandle(self.0.clone())
-    }
-
     /// Path of the data directory.
     #[getter]
     fn data_dir(&self) -> PathBuf {
@@ -142,14 +114,32 @@ impl PyNodeHandle {
         self.0.is_running()
     }
 
-    /// Returns the supervision tree of the node's actors.
-    fn actors(&self, timeout: Option<f64>) -> PyResult<Call> {
-        Ok(actors::supervision_tree(&self.0, timeout)?)
+    /// Calls an endpoint of the API as the owner. `path` is relative to `/api/v1/`; `body` is JSON text or empty.
+    fn call(
+        &self,
+        method: String,
+        path: &str,
+        body: String,
+        timeout: Option<f64>,
+    ) -> PyResult<Call> {
+        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let (client, url) = (self.0.client.clone(), format!("/api/v1/{path}"));
+        Ok(self.0.spawn_with_permit(self.0.limiters.for_path(path), until, async move {
+            Ok(JsonCallOutput(client.call(&method, &url, body, until).await?))
+        })?)
     }
 
-    /// Injects a fault into an actor.
-    fn stop_actor(&self, name: String, kind: &str, timeout: Option<f64>) -> PyResult<Call> {
-        Ok(actors::inject_fault(&self.0, name, kind, timeout)?)
+    /// Creates an API key and returns its secret; `terms` holds its limits as JSON. The endpoint would report malformed
+    /// limits with another error code.
+    fn create_key(&self, name: String, terms: &str) -> PyResult<Call> {
+        let terms = serde_json::from_str(terms)
+            .map_err(|error| Error::invalid(error.to_string()).with_code("INVALID_KEY_TERMS"))?;
+        let until = deadline_from_timeout(None, self.0.settings.call_timeout)?;
+        let ledger = self.0.handles.ledger.clone();
+        Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, until, async move {
+            let created = ledger.create_key(until, name, terms).await?.map_err(ApiError::from)?;
+            Ok(PyConvertibleResult(created.secret))
+        })?)
     }
 
     /// Stops the node. The call completes when the node has stopped.

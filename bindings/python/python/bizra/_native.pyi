@@ -24,7 +24,6 @@ __all__ = [
     "Call",
     "Constitution",
     "EnvelopesPort",
-    "FederationPort",
     "GateChain",
     "GateReceipt",
     "GateResult",
@@ -32,7 +31,6 @@ __all__ = [
     "IHSAN_THRESHOLD",
     "IdentityPort",
     "InferencePort",
-    "KeysPort",
     "ModelSelector",
     "ModelTier",
     "NodeId",
@@ -40,9 +38,7 @@ __all__ = [
     "NodePort",
     "PCIEnvelope",
     "PatternMemory",
-    "PatternsPort",
     "PreferenceTracker",
-    "PreferencesPort",
     "Recollection",
     "SNR_THRESHOLD",
     "StreamPort",
@@ -538,14 +534,6 @@ class NodePort:
     @property
     def inference(self) -> InferencePort: ...
     @property
-    def federation(self) -> FederationPort: ...
-    @property
-    def patterns(self) -> PatternsPort: ...
-    @property
-    def keys(self) -> KeysPort: ...
-    @property
-    def preferences(self) -> PreferencesPort: ...
-    @property
     def data_dir(self) -> Path: ...
     @property
     def is_temporary(self) -> bool: ...
@@ -553,8 +541,8 @@ class NodePort:
     def address(self) -> Optional[Tuple[str, int]]: ...
     @property
     def is_running(self) -> bool: ...
-    def actors(self, timeout: Optional[float]) -> Call[List[Dict[str, Any]]]: ...
-    def stop_actor(self, name: str, kind: str, timeout: Optional[float]) -> Call[None]: ...
+    def call(self, method: str, path: str, body: str, timeout: Optional[float]) -> Call[Any]: ...
+    def create_key(self, name: str, terms: str) -> Call[Optional[str]]: ...
     def stop(self) -> Call[None]: ...
 
 @final
@@ -565,12 +553,6 @@ class IdentityPort:
     def verify(
         self, claims: Sequence[Tuple[_Data, str, str]], timeout: Optional[float]
     ) -> Call[List[Optional[str]]]: ...
-    def generate(
-        self, label: Optional[str], activate: bool, timeout: Optional[float]
-    ) -> Call[Dict[str, Any]]: ...
-    def activate(self, node_id: str, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
-    def active(self, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
-    def list(self, timeout: Optional[float]) -> Call[List[Dict[str, Any]]]: ...
 
 @final
 class GatesPort:
@@ -584,7 +566,6 @@ class GatesPort:
         sources: List[str],
         timeout: Optional[float],
     ) -> Call[List[GateReceipt]]: ...
-    def constitution(self, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
 
 @final
 class EnvelopesPort:
@@ -603,19 +584,6 @@ class EnvelopesPort:
         self, envelope: Union[bytes, str], timeout: Optional[float]
     ) -> Call[List[Verification]]: ...
     def get(self, id: str, timeout: Optional[float]) -> Call[Optional[PCIEnvelope]]: ...
-    def log(
-        self,
-        limit: int,
-        since_ms: Optional[int],
-        after: Optional[str],
-        timeout: Optional[float],
-    ) -> Call[List[Dict[str, Any]]]: ...
-
-@final
-class KeysPort:
-    def create(self, name: str, terms: str) -> Call[Dict[str, Any]]: ...
-    def list(self) -> Call[List[Dict[str, Any]]]: ...
-    def revoke(self, name: str) -> Call[Dict[str, Any]]: ...
 
 @final
 class InferencePort:
@@ -624,93 +592,11 @@ class InferencePort:
         self, prompt: Dict[str, Any], timeout: Optional[float]
     ) -> Call[Dict[str, Any]]: ...
     def stream(self, prompt: Dict[str, Any], timeout: Optional[float]) -> StreamPort: ...
-    def models(self, timeout: Optional[float]) -> Call[List[Dict[str, Any]]]: ...
-    def tier(
-        self,
-        prompt: str,
-        max_tokens: Optional[int],
-        latency_sensitive: bool,
-        timeout: Optional[float],
-    ) -> Call[Dict[str, Any]]: ...
 
 @final
 class StreamPort:
     def next(self) -> Call[Union[str, Dict[str, Any]]]: ...
     def close(self) -> None: ...
-
-@final
-class FederationPort:
-    def status(self, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
-    def peers(self, timeout: Optional[float]) -> Call[List[Dict[str, Any]]]: ...
-    def propose(
-        self,
-        pattern_id: str,
-        pattern_embedding: List[float],
-        confidence: float,
-        content: Optional[str],
-        source_node: Optional[str],
-        timeout: Optional[float],
-    ) -> Call[Dict[str, Any]]: ...
-    def proposal(
-        self, id: str, timeout: Optional[float]
-    ) -> Call[Optional[Dict[str, Any]]]: ...
-    def proposals(
-        self, limit: int, after: Optional[str], timeout: Optional[float]
-    ) -> Call[List[Dict[str, Any]]]: ...
-
-@final
-class PreferencesPort:
-    def observe(
-        self,
-        subject: str,
-        kind: str,
-        value: str,
-        key: Optional[str],
-        timeout: Optional[float],
-    ) -> Call[Dict[str, Any]]: ...
-    def forget(
-        self,
-        subject: str,
-        kind: Optional[str],
-        key: Optional[str],
-        timeout: Optional[float],
-    ) -> Call[int]: ...
-    def list(self, subject: str, timeout: Optional[float]) -> Call[List[Dict[str, Any]]]: ...
-    def subjects(
-        self, limit: int, after: Optional[str], timeout: Optional[float]
-    ) -> Call[List[Dict[str, Any]]]: ...
-    def apply(
-        self, subject: str, system: Optional[str], timeout: Optional[float]
-    ) -> Call[Optional[str]]: ...
-
-@final
-class PatternsPort:
-    def learn(
-        self, lessons: List[Dict[str, Any]], timeout: Optional[float]
-    ) -> Call[List[Dict[str, Any]]]: ...
-    def recall(
-        self, asked: Dict[str, Any], timeout: Optional[float]
-    ) -> Call[List[Dict[str, Any]]]: ...
-    def get(self, id: str, timeout: Optional[float]) -> Call[Optional[Dict[str, Any]]]: ...
-    def list(
-        self, limit: int, after: Optional[str], timeout: Optional[float]
-    ) -> Call[List[Dict[str, Any]]]: ...
-    def stats(self, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
-    def sign_feedback(
-        self, id: str, positive: bool, timeout: Optional[float]
-    ) -> Call[Tuple[str, int, str]]: ...
-    def feedback(
-        self,
-        id: str,
-        positive: bool,
-        signed: Optional[Tuple[str, int, str]],
-        timeout: Optional[float],
-    ) -> Call[Dict[str, Any]]: ...
-    def pin(
-        self, id: str, is_pinned: bool, timeout: Optional[float]
-    ) -> Call[Dict[str, Any]]: ...
-    def forget(self, id: str, timeout: Optional[float]) -> Call[None]: ...
-    def elevate(self, id: str, timeout: Optional[float]) -> Call[Dict[str, Any]]: ...
 
 def run_engine(arguments: Sequence[str]) -> int: ...
 def start_node(

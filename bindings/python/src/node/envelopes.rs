@@ -1,20 +1,18 @@
 //! Envelope calls of the embedded node.
 
 use bizra_omega::messages::envelope::{BATCH_BYTES_MAX, BATCH_MAX};
+use bizra_omega::node::ApiError;
 use bizra_omega::proof::bytes::from_hex;
-use bizra_omega::proof::envelope::log::PAGE_MAX;
-use bizra_omega::proof::envelope::{
-    EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, ParentEnvelopeRef, TTL_S_MAX,
-};
+use bizra_omega::proof::envelope::{EnvelopeDraft, EnvelopeId, ParentEnvelopeRef, TTL_S_MAX};
 use bizra_omega::proof::id::NodeId;
 use bizra_omega::proof::json;
 use bytes::Bytes;
 use pyo3::prelude::*;
 
-use super::answers::{JsonCallOutput, PyConvertibleResult};
+use super::answers::PyConvertibleResult;
 use super::call::Call;
 use super::failure::invalid_argument;
-use super::input::{check_batch_size, into_bytes, parse_page_limit};
+use super::input::{check_batch_size, into_bytes};
 use super::running::{RunningNodeHandle, deadline_from_timeout};
 use crate::clock::now_ms;
 use crate::envelope::PCIEnvelope;
@@ -62,7 +60,7 @@ impl PyEnvelopesHandle {
                 payload,
             };
             Ok(PyConvertibleResult(PCIEnvelope::from_signed_envelope(
-                &addr.create(until, Box::new(draft), None).await??,
+                &addr.create(until, Box::new(draft), None).await?.map_err(ApiError::from)?,
             )))
         })?)
     }
@@ -108,27 +106,9 @@ impl PyEnvelopesHandle {
         let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            let found = addr.find(until, id).await??.and_then(|logged| logged.envelope);
+            let found = addr.find(until, id).await?.map_err(ApiError::from)?;
+            let found = found.and_then(|logged| logged.envelope);
             Ok(PyConvertibleResult(found.as_ref().map(PCIEnvelope::from_signed_envelope)))
-        })?)
-    }
-
-    /// Lists the envelopes created by this node, newest first.
-    fn log(
-        &self,
-        limit: i64,
-        since_ms: Option<i64>,
-        after: Option<&str>,
-        timeout: Option<f64>,
-    ) -> PyResult<Call> {
-        let limit = parse_page_limit(limit, PAGE_MAX)?;
-        let after = after.map(|after| parse_envelope_id("after", after)).transpose()?;
-        let page = EnvelopeLogPageQuery { limit, since_ms: since_ms.unwrap_or(i64::MIN), after };
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
-        let addr = self.0.handles.envelope.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            let heads = addr.log(until, page).await??;
-            Ok(JsonCallOutput(heads.iter().map(EnvelopeSummary::to_json).collect()))
         })?)
     }
 }

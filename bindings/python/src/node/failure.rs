@@ -2,18 +2,11 @@
 //! carries the reject code of the first gate that failed.
 
 use bizra_omega::config::ConfigError;
-use bizra_omega::domain::federation::ProposalError;
 use bizra_omega::domain::inference::InferenceError;
-use bizra_omega::domain::inference::request::RequestError;
 use bizra_omega::domain::ledger::ApiKeyDenial;
 use bizra_omega::messages::addr::CallError;
-use bizra_omega::messages::consensus::ConsensusError;
-use bizra_omega::messages::ledger::UsageLedgerError;
-use bizra_omega::messages::supervisor::InjectFaultError;
-use bizra_omega::node::StartError;
-use bizra_omega::proof::envelope::SealError;
-use bizra_omega::proof::identity::IdentityError;
-use serde_json::json;
+use bizra_omega::node::{ApiError, StartError};
+use serde_json::{Map, Value, json};
 
 use crate::error::{Error, ExceptionClass};
 
@@ -26,9 +19,73 @@ pub(super) fn invalid_argument(
     Error::invalid(message).with_code(code).with_details(json!({ "argument": argument }))
 }
 
-/// Creates a `NotFound` exception with the given code.
-pub(super) fn not_found(code: &'static str, message: impl Into<String>) -> Error {
-    Error::new(ExceptionClass::NotFound, message).with_code(code)
+/// Returns the exception class for an error of the API.
+fn exception_class(status: u16, code: &str) -> ExceptionClass {
+    match (status, code) {
+        (_, "REFUSED_BY_GATES") => ExceptionClass::GateRejected,
+        (_, "INTERNAL") => ExceptionClass::InternalError,
+        (400 | 405 | 413 | 422, _)
+        | (403, "CHAOS_DISABLED" | "CONFIDENCE_TOO_LOW")
+        | (404 | 409, "KEY_EXISTS" | "KEY_UNKNOWN" | "TOO_MANY_KEYS")
+        | (409, "FEEDBACK_STALE" | "IDENTITY_RETIRED" | "NOT_A_CANDIDATE" | "NOT_PROPOSABLE") => {
+            ExceptionClass::InvalidInput
+        }
+        (401 | 403, _) => ExceptionClass::Forbidden,
+        (404, _) => ExceptionClass::NotFound,
+        (504, _) => ExceptionClass::Timeout,
+        _ => ExceptionClass::Unavailable,
+    }
+}
+
+/// Returns the Python argument that an error refers to. `place` is a query parameter, a JSON path such as
+/// `$.patterns[3].tags`, or empty.
+fn argument_name<'a>(code: &str, place: &'a str) -> Option<&'a str> {
+    match (code, place) {
+        ("INVALID_LABEL", _) => Some("label"),
+        ("CHAOS_DISABLED" | "UNKNOWN_FAULT", _) => Some("kind"),
+        ("REQUEST_REJECTED", _) => Some("prompt"),
+        (_, "$.patterns") => Some("lessons"),
+        (_, "$.query") => Some("text"),
+        _ => place
+            .rsplit(['$', ']'])
+            .next()
+            .map(|name| name.trim_start_matches('.'))
+            .filter(|name| !name.is_empty()),
+    }
+}
+
+/// Returns the details of a gate rejection from the additional keys of its error body.
+fn rejection_details(mut extra: Map<String, Value>) -> Option<Value> {
+    match extra.shift_remove("gates") {
+        Some(receipt) => Some(json!({ "proposal": extra, "receipt": receipt })),
+        None => (!extra.is_empty()).then(|| extra.into()),
+    }
+}
+
+impl From<ApiError> for Error {
+    fn from(error: ApiError) -> Self {
+        if let Some(failed_call) = error.call_error() {
+            return failed_call.clone().into();
+        }
+        let (message, extra) = error.message_and_extra_body_fields();
+        let (code, place) = (error.code(), error.details().unwrap_or_default());
+        if code == "INVALID_FIELD" && message.starts_with("invalid type") {
+            return Self::new(ExceptionClass::TypeError, format!("{place}: {message}"));
+        }
+        let class = exception_class(error.status().as_u16(), code);
+        let (code, details) = match class {
+            ExceptionClass::GateRejected => (place, rejection_details(extra.clone())),
+            ExceptionClass::InvalidInput | ExceptionClass::Forbidden => {
+                (code, argument_name(code, place).map(|name| json!({ "argument": name })))
+            }
+            _ => (code, None),
+        };
+        // The owner may see the reason that is withheld from remote clients.
+        let reason = error.log_only_reason().filter(|reason| *reason != message);
+        let message =
+            reason.map_or_else(|| message.to_owned(), |reason| format!("{message}: {reason}"));
+        Self::new(class, message).with_code(code.to_owned()).with_details(details)
+    }
 }
 
 impl From<CallError> for Error {
@@ -47,120 +104,20 @@ impl From<CallError> for Error {
     }
 }
 
-impl From<IdentityError> for Error {
-    fn from(error: IdentityError) -> Self {
-        let message = error.to_string();
-        match error {
-            IdentityError::Unknown(_) => not_found("IDENTITY_UNKNOWN", message),
-            IdentityError::Full { .. } => Error::unavailable(message).with_code("KEYSTORE_FULL"),
-            IdentityError::Retired { .. } => Error::invalid(message).with_code("IDENTITY_RETIRED"),
-            IdentityError::Exists(_) => Error::invalid(message).with_code("IDENTITY_EXISTS"),
-            IdentityError::Passphrase => Error::invalid(message).with_code("WRONG_PASSPHRASE"),
-            IdentityError::Export(_) => Error::invalid(message).with_code("INVALID_EXPORT"),
-            IdentityError::Label => invalid_argument("label", "INVALID_LABEL", message),
-            IdentityError::Batch { .. } => Error::invalid(message).with_code("BATCH_TOO_LARGE"),
-            IdentityError::Store(_) => Error::unavailable(message).with_code("KEYSTORE_FAILED"),
-        }
-    }
-}
-
-impl From<SealError> for Error {
-    fn from(error: SealError) -> Self {
-        match error {
-            SealError::Invalid(reason) => Error::invalid(reason).with_code("INVALID_ENVELOPE"),
-            SealError::Unavailable(reason) => {
-                Error::unavailable(reason).with_code("ENVELOPE_UNAVAILABLE")
-            }
-            SealError::Full(reason) => Error::unavailable(reason).with_code("DISK_FULL"),
-        }
-    }
-}
-
-impl From<ConsensusError> for Error {
-    fn from(error: ConsensusError) -> Self {
-        let message = error.to_string();
-        match error {
-            ConsensusError::Refused { code, .. } => {
-                Error::new(ExceptionClass::GateRejected, message).with_code(code.as_str())
-            }
-            ConsensusError::DiskFull(_) => Error::unavailable(message).with_code("DISK_FULL"),
-            ConsensusError::Conflict(_) => {
-                Error::unavailable(message).with_code("FEDERATION_CONFLICT")
-            }
-            ConsensusError::Undecided(_) => Error::unavailable(message).with_code("UNDECIDED"),
-            ConsensusError::Copied => Error::unavailable(message).with_code("STORE_COPIED"),
-            ConsensusError::Unavailable(_) => {
-                Error::unavailable(message).with_code("CONSENSUS_UNAVAILABLE")
-            }
-        }
-    }
-}
-
-impl From<ProposalError> for Error {
-    fn from(error: ProposalError) -> Self {
-        invalid_argument(error.field().unwrap_or("proposal"), error.code(), error.to_string())
-    }
-}
-
-impl From<RequestError> for Error {
-    fn from(error: RequestError) -> Self {
-        invalid_argument(error.field(), error.code(), error.to_string())
-    }
-}
-
 impl From<InferenceError> for Error {
     fn from(error: InferenceError) -> Self {
-        let message = error.to_string();
-        match error {
-            InferenceError::Unavailable(_) | InferenceError::OutOfService { .. } => {
-                Error::unavailable(message).with_code("INFERENCE_UNAVAILABLE")
+        let details = match &error {
+            InferenceError::Busy { wait }
+            | InferenceError::Denied(ApiKeyDenial::Rate(wait) | ApiKeyDenial::Spent { wait, .. }) => {
+                Some(json!({ "retry_after_seconds": wait.as_secs_f64() }))
             }
-            InferenceError::PoolUnavailable(_) => {
-                Error::unavailable(message).with_code("POOL_UNAVAILABLE")
-            }
-            InferenceError::Denied(denial) => denial.into(),
-            InferenceError::Busy { wait } => Error::unavailable(message)
-                .with_code("INFERENCE_BUSY")
-                .with_details(json!({ "retry_after_seconds": wait.as_secs_f64() })),
-            InferenceError::TooLong { .. } => {
-                invalid_argument("prompt", "PROMPT_TOO_LONG", message)
-            }
-            InferenceError::Rejected(_) => invalid_argument("prompt", "REQUEST_REJECTED", message),
             InferenceError::UnknownModel { available, .. } => {
-                not_found("UNKNOWN_MODEL", message).with_details(json!({ "available": available }))
+                Some(json!({ "available": available }))
             }
-            InferenceError::Refused { code, receipt, .. } => {
-                Error::new(ExceptionClass::GateRejected, message)
-                    .with_code(code.as_str())
-                    .with_details(json!({ "receipt": *receipt }))
-            }
-            InferenceError::DiskFull(_) => Error::unavailable(message).with_code("DISK_FULL"),
-            InferenceError::Timeout | InferenceError::Stalled(_) => {
-                Error::new(ExceptionClass::Timeout, message)
-            }
-            InferenceError::Cancelled => Error::unavailable(message).with_code("CANCELLED"),
-            InferenceError::PeerFailed(_) => Error::unavailable(message).with_code("PEER_FAILED"),
-            InferenceError::Interrupted { .. } | InferenceError::Failed(_) => {
-                Error::unavailable(message).with_code("INFERENCE_FAILED")
-            }
-            InferenceError::Unsupported { .. } => Error::invalid(message).with_code("MODEL_UNABLE"),
-            InferenceError::Format(_) => Error::unavailable(message).with_code("FORMAT_NOT_KEPT"),
-        }
-    }
-}
-
-impl From<InjectFaultError> for Error {
-    fn from(error: InjectFaultError) -> Self {
+            _ => None,
+        };
         let message = error.to_string();
-        match error {
-            InjectFaultError::Unknown(_) => not_found("ACTOR_UNKNOWN", message),
-            InjectFaultError::NotRunning { .. } => {
-                Error::unavailable(message).with_code("ACTOR_NOT_RUNNING")
-            }
-            InjectFaultError::CannotFreezeRoot | InjectFaultError::CannotFreezeProcess => {
-                invalid_argument("kind", "UNKNOWN_FAULT", message)
-            }
-        }
+        Self::from(ApiError::from(error)).with_message(message).with_details(details)
     }
 }
 
@@ -190,32 +147,5 @@ impl From<StartError> for Error {
             _ => "START_FAILED",
         };
         Error::unavailable(message).with_code(code)
-    }
-}
-
-impl From<ApiKeyDenial> for Error {
-    fn from(denial: ApiKeyDenial) -> Self {
-        let (code, message) = (denial.code(), denial.to_string());
-        match denial {
-            ApiKeyDenial::Key | ApiKeyDenial::Suspended | ApiKeyDenial::Model(_) => {
-                Self::new(ExceptionClass::Forbidden, message)
-            }
-            ApiKeyDenial::Reserved => Self::unavailable(message),
-            ApiKeyDenial::Rate(wait) | ApiKeyDenial::Spent { wait, .. } => {
-                Self::unavailable(message)
-                    .with_details(json!({ "retry_after_seconds": wait.as_secs_f64() }))
-            }
-        }
-        .with_code(code)
-    }
-}
-
-impl From<UsageLedgerError> for Error {
-    fn from(error: UsageLedgerError) -> Self {
-        match error {
-            UsageLedgerError::Key(_) => Self::invalid(error.to_string()),
-            UsageLedgerError::Unavailable(_) => Self::unavailable(error.to_string()),
-        }
-        .with_code(error.code())
     }
 }

@@ -1,15 +1,11 @@
 //! Gate calls of the embedded node.
 
-use std::sync::Arc;
-
-use bizra_omega::gates::constitution::Constitution;
 use bizra_omega::gates::gate::{ContentMetadata, ContentType, GateInput, SOURCES_MAX};
 use bizra_omega::gates::profile::GateProfile;
 use bizra_omega::messages::gate_chain::BATCH_MAX;
 use pyo3::prelude::*;
-use serde_json::{Value, json};
 
-use super::answers::{JsonCallOutput, PyConvertibleResult};
+use super::answers::PyConvertibleResult;
 use super::call::Call;
 use super::failure::invalid_argument;
 use super::input::{check_batch_size, extract_scores, into_bytes};
@@ -55,34 +51,6 @@ impl PyGatesHandle {
             Ok(PyConvertibleResult(receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>()))
         })?)
     }
-
-    /// Returns the active constitution, the policy that the gates enforce.
-    fn constitution(&self, timeout: Option<f64>) -> PyResult<Call> {
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
-        let addr = self.0.handles.gate_chain.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.gates, until, async move {
-            Ok(JsonCallOutput(constitution_json(&addr.constitution(until).await?)))
-        })?)
-    }
-}
-
-/// Serializes a constitution in the format of the HTTP API.
-fn constitution_json(constitution: &Arc<Constitution>) -> Value {
-    let document = constitution.document();
-    let penalties = document.rules.iter().map(|rule| (rule.id.clone(), json!(rule.penalty)));
-    json!({
-        "version": document.version,
-        "digest": constitution.digest().to_string(),
-        "ihsan_threshold": document.ihsan.threshold,
-        "ihsan_target": document.ihsan.target,
-        "snr_threshold": document.snr.threshold,
-        "harm_ceiling": document.harm.ceiling,
-        "autonomy": document.autonomy,
-        "trust": document.trust,
-        "rules": document.rules,
-        "penalties": penalties.collect::<serde_json::Map<_, _>>(),
-        "profiles": document.profiles,
-    })
 }
 
 fn parse_gate_profile(profile: &str) -> Result<GateProfile> {

@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use bizra_omega::domain::inference::request::RawInferenceRequest;
-use bizra_omega::domain::inference::{AnswerChunk, InferenceRequest, ModelInfo, Tier};
+use bizra_omega::domain::inference::{AnswerChunk, InferenceRequest, Tier};
 use bizra_omega::domain::rate::ClientIdentity;
 use bizra_omega::messages::inference_router::{self as router, GenerationProgress};
+use bizra_omega::node::ApiError;
 use bizra_omega::proof::answer::BackendAttemptSummary;
 use bizra_omega::proof::bytes::to_hex;
 use pyo3::IntoPyObjectExt;
@@ -61,7 +62,7 @@ impl PyInferenceHandle {
     /// Returns a copy of this handle whose requests are authenticated with the given API key.
     fn with_key(&self, secret: &str) -> PyResult<Self> {
         let holder = self.0.handles.accounts.authenticate(secret.as_bytes());
-        Ok(Self(self.0.clone(), holder.map_err(Error::from)?))
+        Ok(Self(self.0.clone(), holder.map_err(|denial| Error::from(ApiError::from(denial)))?))
     }
 
     /// Generates a complete answer to a prompt.
@@ -99,42 +100,6 @@ impl PyInferenceHandle {
         let tail = AnswerStreamReceiver { pieces, ended: Some(ended) };
         Ok(PyAnswerStream { running: self.0.clone(), tail: Arc::new(Mutex::new(tail)), work })
     }
-
-    /// Lists the models that the node has discovered on its backends.
-    fn models(&self, timeout: Option<f64>) -> PyResult<Call> {
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
-        let addr = self.0.handles.inference.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.router, until, async move {
-            let models = addr.models(until).await?;
-            Ok(JsonCallOutput(models.iter().map(model_json).collect()))
-        })?)
-    }
-
-    /// Recommends the backend tier (edge, local or pool) for a prompt.
-    fn tier(
-        &self,
-        prompt: String,
-        max_tokens: Option<Bound<'_, PyAny>>,
-        latency_sensitive: bool,
-        timeout: Option<f64>,
-    ) -> PyResult<Call> {
-        let max_tokens = extract_i64("max_tokens", max_tokens.as_ref())?;
-        let raw = RawInferenceRequest { prompt, max_tokens, ..RawInferenceRequest::default() };
-        let InferenceRequest { prompt, max_tokens, .. } =
-            run_catching_panic(|| Ok(raw.validate(&self.0.settings.request_limits)?))?;
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
-        let addr = self.0.handles.inference.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.router, until, async move {
-            let recommended = addr.recommend(until, prompt, max_tokens, latency_sensitive).await?;
-            let available: Vec<_> = recommended.available.into_iter().map(Tier::as_str).collect();
-            Ok(JsonCallOutput(json!({
-                "recommended_tier": recommended.tier.as_str(),
-                "complexity": recommended.complexity,
-                "reasoning": recommended.reasoning,
-                "available": available,
-            })))
-        })?)
-    }
 }
 
 impl PyInferenceHandle {
@@ -156,8 +121,9 @@ impl PyInferenceHandle {
             model: prompt.model,
             ..RawInferenceRequest::default()
         };
+        let limits = &self.0.settings.request_limits;
         let request =
-            run_catching_panic(|| Ok(Box::new(raw.validate(&self.0.settings.request_limits)?)))?;
+            run_catching_panic(|| Ok(Box::new(raw.validate(limits).map_err(ApiError::from)?)))?;
         Ok(ValidatedGenerateRequest { request_id: to_hex(&random_bytes::<16>()?), request })
     }
 }
@@ -173,42 +139,24 @@ fn answer_json(answer: &router::SealedAnswer) -> Value {
     let milliseconds = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
     let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
     json!({
-           "request_id": answer.request_id,
-           "text": generated.text,
-           "model": generated.model,
-           "tier": answer.tier.as_str(),
-           "requested_tier": answer.requested_tier.map(Tier::as_str),
-           "degraded": answer.is_degraded,
-           "attempts": answer.attempts.iter().map(BackendAttemptSummary::from).collect::<Vec<_>>(),
-    "served_model": generated.served_model,
-    "salt": answer.salt,
-           "prompt_tokens": generated.prompt_tokens,
-           "completion_tokens": generated.completion_tokens,
-           "tokens_estimated": generated.is_estimated,
-           "finish_reason": generated.finish_reason.as_str(),
-           "duration_ms": milliseconds(answer.elapsed),
-           "queue_ms": milliseconds(answer.queued),
-           "ttft_ms": milliseconds(generated.time_to_first_token),
-           "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
-           "envelope": answer.envelope.to_value(),
-       })
-}
-
-fn model_json(model: &ModelInfo) -> Value {
-    json!({
-        "name": model.name,
-        "tier": model.tier.as_str(),
-        "backend": model.backend,
-        "parameters": model.parameters,
-        "quantization": model.quantization,
-        "context_length": model.context_length,
-        "available": model.is_available,
-        "loaded": model.is_loaded,
-        "calls_tools": model.calls_tools,
-        "reads_images": model.reads_images,
-        "decides": model.capabilities().contains(&"decision"),
-        "last_seen": model.last_seen_ms,
-        "note": model.note,
+        "request_id": answer.request_id,
+        "text": generated.text,
+        "model": generated.model,
+        "tier": answer.tier.as_str(),
+        "requested_tier": answer.requested_tier.map(Tier::as_str),
+        "degraded": answer.is_degraded,
+        "attempts": answer.attempts.iter().map(BackendAttemptSummary::from).collect::<Vec<_>>(),
+        "served_model": generated.served_model,
+        "salt": answer.salt,
+        "prompt_tokens": generated.prompt_tokens,
+        "completion_tokens": generated.completion_tokens,
+        "tokens_estimated": generated.is_estimated,
+        "finish_reason": generated.finish_reason.as_str(),
+        "duration_ms": milliseconds(answer.elapsed),
+        "queue_ms": milliseconds(answer.queued),
+        "ttft_ms": milliseconds(generated.time_to_first_token),
+        "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
+        "envelope": answer.envelope.to_value(),
     })
 }
 

@@ -65,14 +65,6 @@ pub(super) fn extract_scores(
     Ok(each.collect::<Result<_>>()?)
 }
 
-/// Validates a page size, which must be 1 to `max`.
-pub(super) fn parse_page_limit(limit: i64, max: usize) -> Result<usize> {
-    let limit = usize::try_from(limit).ok().filter(|limit| (1..=max).contains(limit));
-    limit.ok_or_else(|| {
-        invalid_argument("limit", "OUT_OF_RANGE", format!("limit must be 1 to {max}"))
-    })
-}
-
 /// Checks that a batch has at most `max` items.
 pub(super) fn check_batch_size(argument: &str, count: usize, max: usize) -> Result<()> {
     if count <= max {

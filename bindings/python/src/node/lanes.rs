@@ -49,6 +49,22 @@ impl ActorCallSemaphores {
             supervisor: semaphore_of_half_mailbox_capacity(&handles.supervisor),
         }
     }
+
+    /// Returns the semaphore of the actor that serves `path`, which is relative to `/api/v1/`.
+    pub(super) fn for_path(&self, path: &str) -> &Arc<Semaphore> {
+        match path.split(['/', '?']).next().unwrap_or_default() {
+            "identity" => &self.identity,
+            "constitution" => &self.gates,
+            "pci" => &self.envelopes,
+            "inference" => &self.router,
+            "keys" => &self.ledger,
+            "federation" if path == "federation/peers" => &self.gossip,
+            "federation" => &self.consensus,
+            "preferences" => &self.preferences,
+            "patterns" => &self.patterns,
+            _ => &self.supervisor,
+        }
+    }
 }
 
 fn semaphore_of_half_mailbox_capacity<M: ActorMessage>(addr: &Addr<M>) -> Arc<Semaphore> {

@@ -11,7 +11,7 @@ use bizra_omega::config::Config;
 use bizra_omega::domain::inference::request;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::handles::ActorHandles;
-use bizra_omega::node::{self, InProcessNode, Node, StartError};
+use bizra_omega::node::{self, InProcessClient, InProcessNode, Node, StartError};
 use serde_json::json;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -53,6 +53,13 @@ impl NodeInstance {
         match self {
             Self::WithHttp(node) => node.handles(),
             Self::InProcess(node) => node.handles(),
+        }
+    }
+
+    fn client(&self) -> InProcessClient {
+        match self {
+            Self::WithHttp(node) => node.client(),
+            Self::InProcess(node) => node.client(),
         }
     }
 
@@ -113,6 +120,7 @@ pub(super) struct SharedNodeState {
     /// delay the shutdown.
     is_stopping: watch::Sender<bool>,
     pub(super) handles: ActorHandles,
+    pub(super) client: InProcessClient,
     pub(super) limiters: ActorCallSemaphores,
     pub(super) settings: RunningNodeSettings,
 }
@@ -128,7 +136,6 @@ pub(super) struct RunningNodeSettings {
     /// Default timeout of a generation request.
     pub(super) generate_timeout: Duration,
     pub(super) request_limits: request::RequestLimits,
-    pub(super) may_inject_faults: bool,
 }
 
 impl RunningNodeSettings {
@@ -139,12 +146,7 @@ impl RunningNodeSettings {
             address,
             call_timeout: Duration::from_secs(config.http.request_seconds),
             generate_timeout: config.http.generate_timeout(),
-            request_limits: request::RequestLimits {
-                prompt_chars_max: config.inference.prompt_chars_max,
-                max_tokens_max: config.inference.max_tokens_max,
-                max_tokens_default: config.inference.max_tokens_default,
-            },
-            may_inject_faults: config.chaos.enabled,
+            request_limits: config.inference.request_limits(),
         }
     }
 }
@@ -215,6 +217,7 @@ impl RunningNodeHandle {
             limiters: ActorCallSemaphores::new(&handles, &config),
             settings: RunningNodeSettings::new(&config, &folder, alive.address()),
             handles,
+            client: alive.client(),
             phase: Mutex::new(ShutdownPhase::Running),
             is_changed: Condvar::new(),
             ended,

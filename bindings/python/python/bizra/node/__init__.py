@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Dict, List, Mapping, Optional, Union
 
 from bizra import _native
-from bizra.node.call import answer, wake
+from bizra.node.call import Api, answer, segment, wake
 from bizra.node.envelopes import Envelopes
 from bizra.node.federation import Federation
 from bizra.node.gates import Gates
@@ -25,6 +25,7 @@ from bizra.node.inference import (
 from bizra.node.keys import Keys
 from bizra.node.preferences import Preference, Preferences
 from bizra.node.patterns import Embedder, Learned, Lesson, Pattern, Patterns, SignedFeedback
+from bizra.node.types import from_json
 
 __all__ = [
     "ActorInfo",
@@ -85,7 +86,7 @@ class ActorInfo:
 
 
 def _actor(told: Dict[str, Any]) -> ActorInfo:
-    return ActorInfo(**{**told, "children": [_actor(child) for child in told["children"]]})
+    return from_json(ActorInfo, told, children=[_actor(child) for child in told["children"]])
 
 
 class Node:
@@ -159,14 +160,15 @@ class Node:
 
     def _take(self, port: _native.NodePort) -> None:
         self._port = port
-        self.identity = Identity(port.identity)
-        self.gates = Gates(port.gates)
-        self.envelopes = Envelopes(port.envelopes)
-        self.inference = Inference(port.inference)
-        self.federation = Federation(port.federation)
-        self.patterns = Patterns(port.patterns)
-        self.keys = Keys(port.keys)
-        self.preferences = Preferences(port.preferences)
+        self._api = Api(port)
+        self.identity = Identity(port)
+        self.gates = Gates(port)
+        self.envelopes = Envelopes(port)
+        self.inference = Inference(self._api, port.inference)
+        self.federation = Federation(port)
+        self.patterns = Patterns(port)
+        self.keys = Keys(port)
+        self.preferences = Preferences(port)
 
     @property
     def data_dir(self) -> str:
@@ -194,11 +196,11 @@ class Node:
 
     def actors(self, *, timeout: Optional[float] = None) -> List[ActorInfo]:
         """Returns the supervision tree: the children of the root, in start order."""
-        return [_actor(told) for told in self._port.actors(timeout).wait()]
+        return [_actor(it) for it in self._api.get("actors", timeout).wait()["actors"]]
 
     async def aactors(self, *, timeout: Optional[float] = None) -> List[ActorInfo]:
         """Async version of :meth:`actors`."""
-        return [_actor(told) for told in await answer(self._port.actors(timeout))]
+        return [_actor(it) for it in (await answer(self._api.get("actors", timeout)))["actors"]]
 
     def stop_actor(
         self, name: str, kind: str = "error", *, timeout: Optional[float] = None
@@ -212,13 +214,13 @@ class Node:
 
         Raises :class:`bizra.NotFound` if no actor has that name.
         """
-        self._port.stop_actor(name, kind, timeout).wait()
+        self._api.post(f"actors/{segment(name)}/stop", timeout, kind=kind).wait()
 
     async def astop_actor(
         self, name: str, kind: str = "error", *, timeout: Optional[float] = None
     ) -> None:
         """Async version of :meth:`stop_actor`."""
-        await answer(self._port.stop_actor(name, kind, timeout))
+        await answer(self._api.post(f"actors/{segment(name)}/stop", timeout, kind=kind))
 
     def stop(self) -> None:
         """Shuts the node down gracefully and waits. Accepted calls finish; streams are cut off.

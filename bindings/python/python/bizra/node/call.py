@@ -1,13 +1,43 @@
-"""Awaits native calls in asyncio. Threads block with ``call.wait()`` instead."""
+"""Builds calls to the node and awaits them in asyncio. Threads block with ``call.wait()``."""
 
 from __future__ import annotations
 
 import asyncio
-from typing import List, TypeVar
+import json
+from typing import Any, List, Optional, TypeVar
+from urllib.parse import urlencode
 
 from bizra import _native
 
 _T = TypeVar("_T")
+
+
+class Api:
+    """Calls the node's HTTP endpoints in-process. Paths are relative to ``/api/v1/``."""
+
+    def __init__(self, node: _native.NodePort) -> None:
+        self._node = node
+
+    def get(self, path: str, timeout: Optional[float]) -> "_native.Call[Any]":
+        return self._node.call("GET", path, "", timeout)
+
+    def page(
+        self, path: str, timeout: Optional[float], limit: int, **query: Optional[str]
+    ) -> "_native.Call[Any]":
+        given = {name: value for name, value in query.items() if value is not None}
+        # Clamped so that the endpoint reports OUT_OF_RANGE, and not a malformed query.
+        return self.get(f"{path}?{urlencode({'limit': max(limit, 0), **given})}", timeout)
+
+    def post(self, path: str, timeout: Optional[float], **body: Any) -> "_native.Call[Any]":
+        return self._node.call("POST", path, json.dumps(body), timeout)
+
+    def delete(self, path: str, timeout: Optional[float]) -> "_native.Call[Any]":
+        return self._node.call("DELETE", path, "", timeout)
+
+
+def segment(text: str) -> str:
+    """Percent-encodes all of a path parameter, so that no value can match another route."""
+    return "%" + (str.encode(text) or b" ").hex("%")
 
 
 def wake(futures: List["asyncio.Future[None]"]) -> None:

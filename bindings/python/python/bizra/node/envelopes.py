@@ -8,7 +8,7 @@ from typing import Any, Dict, List, Optional, Sequence, Tuple, Union
 
 from bizra import _native
 from bizra._native import PCIEnvelope, Verification
-from bizra.node.call import answer
+from bizra.node.call import Api, answer
 from bizra.node.types import EnvelopeLike, NodeIdLike, hex_of, listed
 
 #: Provenance entry: an envelope, or its id and content hash.
@@ -22,8 +22,9 @@ class Envelopes:
     seconds, by default ``http.request_seconds`` (30).
     """
 
-    def __init__(self, port: _native.EnvelopesPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
+        self._port = node.envelopes
 
     def create(
         self,
@@ -148,7 +149,8 @@ class Envelopes:
         ``limit`` is 1 to 1000 entries. ``since`` is a timezone-aware datetime. ``after`` is the id
         of the last entry of the previous page.
         """
-        return self._port.log(limit, _milliseconds(since), after, timeout).wait()
+        call = self._api.page("pci/envelopes", timeout, limit, since=_rfc3339(since), after=after)
+        return call.wait()["envelopes"]
 
     async def alog(
         self,
@@ -159,7 +161,8 @@ class Envelopes:
         timeout: Optional[float] = None,
     ) -> List[Dict[str, Any]]:
         """Async version of :meth:`log`."""
-        return await answer(self._port.log(limit, _milliseconds(since), after, timeout))
+        call = self._api.page("pci/envelopes", timeout, limit, since=_rfc3339(since), after=after)
+        return (await answer(call))["envelopes"]
 
 
 def _bytes(envelope: EnvelopeLike) -> Union[bytes, str]:
@@ -168,9 +171,9 @@ def _bytes(envelope: EnvelopeLike) -> Union[bytes, str]:
     return json.dumps(envelope) if isinstance(envelope, dict) else envelope
 
 
-def _milliseconds(since: Optional[datetime]) -> Optional[int]:
+def _rfc3339(since: Optional[datetime]) -> Optional[str]:
     if since is None:
         return None
     if since.tzinfo is None:
         raise ValueError("since has no time zone")
-    return int(since.timestamp() * 1000)
+    return since.isoformat()

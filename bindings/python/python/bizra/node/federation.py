@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Dict, List, Optional, Sequence
 
 from bizra import _native
-from bizra.node.call import answer
-from bizra.node.types import NodeIdLike, hex_of
+from bizra._errors import NotFound
+from bizra.node.call import Api, answer, segment
+from bizra.node.types import NodeIdLike, hex_of, number, vector
 
 
 class Federation:
@@ -16,29 +18,32 @@ class Federation:
     Dictionaries have the same keys as in the HTTP API.
     """
 
-    def __init__(self, port: _native.FederationPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
 
     def status(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Returns the node's federation and consensus status.
 
         ``connected`` is whether a peer-to-peer socket is open, ``mode`` is ``solo`` for a
-        standalone node, ``quorum`` is the number of ``validators`` needed to decide, and
-        ``consensus_height`` is the height of the last decision.
+        standalone node, ``quorum`` is the number of ``validators`` needed to decide,
+        ``consensus_height`` is the height of the last decision, and ``pattern_count`` is the number
+        of decided patterns.
         """
-        return self._port.status(timeout).wait()
+        status = self._api.get("federation/status", timeout).wait()
+        return {**status, "pattern_count": status["decided_count"]}
 
     async def astatus(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Async version of :meth:`status`."""
-        return await answer(self._port.status(timeout))
+        status = await answer(self._api.get("federation/status", timeout))
+        return {**status, "pattern_count": status["decided_count"]}
 
     def peers(self, *, timeout: Optional[float] = None) -> List[Dict[str, Any]]:
         """Lists the known peers."""
-        return self._port.peers(timeout).wait()
+        return self._api.get("federation/peers", timeout).wait()["peers"]
 
     async def apeers(self, *, timeout: Optional[float] = None) -> List[Dict[str, Any]]:
         """Async version of :meth:`peers`."""
-        return await answer(self._port.peers(timeout))
+        return (await answer(self._api.get("federation/peers", timeout)))["peers"]
 
     def propose(
         self,
@@ -62,9 +67,11 @@ class Federation:
         gates reject it, with the proposal and the receipt in its details, and
         :class:`bizra.InvalidInput` for a value out of range.
         """
-        return self._propose(
-            pattern_id, pattern_embedding, confidence, content, source_node, timeout
-        ).wait()
+        if source_node is None:
+            own = self._api.get("identity", timeout).wait()["identities"][0]
+            source_node = str(own["node_id"])
+        body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
+        return self._api.post("federation/propose", timeout, **body).wait()
 
     async def apropose(
         self,
@@ -77,35 +84,29 @@ class Federation:
         timeout: Optional[float] = None,
     ) -> Dict[str, Any]:
         """Async version of :meth:`propose`."""
-        call = self._propose(
-            pattern_id, pattern_embedding, confidence, content, source_node, timeout
-        )
-        return await answer(call)
-
-    def _propose(
-        self,
-        pattern_id: str,
-        pattern_embedding: Sequence[float],
-        confidence: float,
-        content: Optional[str],
-        source_node: Optional[NodeIdLike],
-        timeout: Optional[float],
-    ) -> "_native.Call[Dict[str, Any]]":
-        source = None if source_node is None else hex_of(source_node)
-        embedding = list(pattern_embedding)
-        return self._port.propose(pattern_id, embedding, confidence, content, source, timeout)
+        if source_node is None:
+            own = (await answer(self._api.get("identity", timeout)))["identities"][0]
+            source_node = str(own["node_id"])
+        body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
+        return await answer(self._api.post("federation/propose", timeout, **body))
 
     def proposal(
         self, proposal_id: str, *, timeout: Optional[float] = None
     ) -> Optional[Dict[str, Any]]:
         """Returns the full record of a proposal with its certificate; None if it is not stored."""
-        return self._port.proposal(proposal_id, timeout).wait()
+        with suppress(NotFound):
+            call = self._api.get(f"federation/proposals/{segment(proposal_id)}", timeout)
+            return call.wait()
+        return None
 
     async def aproposal(
         self, proposal_id: str, *, timeout: Optional[float] = None
     ) -> Optional[Dict[str, Any]]:
         """Async version of :meth:`proposal`."""
-        return await answer(self._port.proposal(proposal_id, timeout))
+        with suppress(NotFound):
+            call = self._api.get(f"federation/proposals/{segment(proposal_id)}", timeout)
+            return await answer(call)
+        return None
 
     def proposals(
         self,
@@ -118,7 +119,8 @@ class Federation:
 
         ``limit`` is 1 to 100 entries; ``after`` is the id of the last entry of the previous page.
         """
-        return self._port.proposals(limit, after, timeout).wait()
+        call = self._api.page("federation/proposals", timeout, limit, after=after)
+        return call.wait()["proposals"]
 
     async def aproposals(
         self,
@@ -128,4 +130,17 @@ class Federation:
         timeout: Optional[float] = None,
     ) -> List[Dict[str, Any]]:
         """Async version of :meth:`proposals`."""
-        return await answer(self._port.proposals(limit, after, timeout))
+        call = self._api.page("federation/proposals", timeout, limit, after=after)
+        return (await answer(call))["proposals"]
+
+
+def _proposal(
+    id: str, embedding: Sequence[float], confidence: float, content: Optional[str], by: NodeIdLike
+) -> Dict[str, Any]:
+    return {
+        "pattern_id": id,
+        "pattern_embedding": vector("pattern_embedding", embedding),
+        "confidence": number(confidence),
+        "content": content,
+        "source_node": hex_of(by),
+    }

@@ -6,7 +6,7 @@ from typing import Any, Dict, List, Optional, Sequence, Union
 
 from bizra import _native
 from bizra._native import GateReceipt
-from bizra.node.call import answer
+from bizra.node.call import Api, answer
 from bizra.node.types import Data, listed
 
 #: One score for all contents, or one for each.
@@ -26,8 +26,9 @@ class Gates:
     rejection is returned in the receipt, not raised.
     """
 
-    def __init__(self, port: _native.GatesPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
+        self._port = node.gates
 
     def check(
         self,
@@ -124,8 +125,8 @@ class Gates:
 
     def constitution(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Returns the constitution in force, in the format of ``GET /api/v1/constitution``."""
-        return self._port.constitution(timeout).wait()
+        return self._api.get("constitution", timeout).wait()
 
     async def aconstitution(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Async version of :meth:`constitution`."""
-        return await answer(self._port.constitution(timeout))
+        return await answer(self._api.get("constitution", timeout))

@@ -7,8 +7,8 @@ from typing import Any, Dict, List, Optional, Sequence, Tuple
 
 from bizra import _native
 from bizra._native import NodeId
-from bizra.node.call import answer
-from bizra.node.types import Data, NodeIdLike, hex_of, listed
+from bizra.node.call import Api, answer
+from bizra.node.types import Data, NodeIdLike, from_json, hex_of, listed
 
 #: A message, the signature in hex, and the public key in hex.
 Claim = Tuple[Data, str, str]
@@ -31,7 +31,7 @@ class IdentityInfo:
 
 
 def _info(told: Dict[str, Any]) -> IdentityInfo:
-    return IdentityInfo(**{**told, "node_id": NodeId(told["node_id"])})
+    return from_json(IdentityInfo, {"rotation": None, **told}, node_id=NodeId(told["node_id"]))
 
 
 class Identity:
@@ -42,8 +42,9 @@ class Identity:
     :class:`bizra.Timeout`. Raises :class:`bizra.Unavailable` if the node is not running.
     """
 
-    def __init__(self, port: _native.IdentityPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
+        self._port = node.identity
 
     @property
     def node_id(self) -> NodeId:
@@ -57,19 +58,21 @@ class Identity:
 
     def active(self, *, timeout: Optional[float] = None) -> IdentityInfo:
         """Returns the active signing identity."""
-        return _info(self._port.active(timeout).wait())
+        return self.list(timeout=timeout)[0]
 
     async def aactive(self, *, timeout: Optional[float] = None) -> IdentityInfo:
         """Async version of :meth:`active`."""
-        return _info(await answer(self._port.active(timeout)))
+        return (await self.alist(timeout=timeout))[0]
 
     def list(self, *, timeout: Optional[float] = None) -> List[IdentityInfo]:
         """Lists all identities of the node, the active one first."""
-        return [_info(told) for told in self._port.list(timeout).wait()]
+        call = self._api.get("identity", timeout)
+        return [_info(it) for it in call.wait()["identities"]]
 
     async def alist(self, *, timeout: Optional[float] = None) -> List[IdentityInfo]:
         """Async version of :meth:`list`."""
-        return [_info(told) for told in await answer(self._port.list(timeout))]
+        call = self._api.get("identity", timeout)
+        return [_info(it) for it in (await answer(call))["identities"]]
 
     def sign(self, message: Data, *, timeout: Optional[float] = None) -> str:
         """Signs the domain-separated digest of a message, as :meth:`bizra.NodeIdentity.sign` does.
@@ -148,7 +151,8 @@ class Identity:
         retried if the actor crashes: that raises ``ACTOR_DOWN``, and :meth:`list` shows whether the
         key was created.
         """
-        return _info(self._port.generate(label, activate, timeout).wait())
+        call = self._api.post("identity/generate", timeout, label=label, activate=activate)
+        return _info(call.wait())
 
     async def agenerate(
         self,
@@ -158,7 +162,8 @@ class Identity:
         timeout: Optional[float] = None,
     ) -> IdentityInfo:
         """Async version of :meth:`generate`."""
-        return _info(await answer(self._port.generate(label, activate, timeout)))
+        call = self._api.post("identity/generate", timeout, label=label, activate=activate)
+        return _info(await answer(call))
 
     def activate(
         self, node_id: NodeIdLike, *, timeout: Optional[float] = None
@@ -167,10 +172,12 @@ class Identity:
 
         Raises :class:`bizra.NotFound` for an unknown identity.
         """
-        return _info(self._port.activate(hex_of(node_id), timeout).wait())
+        call = self._api.post("identity/activate", timeout, node_id=hex_of(node_id))
+        return _info(call.wait())
 
     async def aactivate(
         self, node_id: NodeIdLike, *, timeout: Optional[float] = None
     ) -> IdentityInfo:
         """Async version of :meth:`activate`."""
-        return _info(await answer(self._port.activate(hex_of(node_id), timeout)))
+        call = self._api.post("identity/activate", timeout, node_id=hex_of(node_id))
+        return _info(await answer(call))

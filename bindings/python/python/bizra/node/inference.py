@@ -9,7 +9,8 @@ from typing import Any, AsyncIterator, Dict, Iterator, List, Optional, Sequence,
 
 from bizra import _native
 from bizra._native import PCIEnvelope
-from bizra.node.call import answer
+from bizra.node.call import Api, answer
+from bizra.node.types import from_json
 
 
 @dataclass(frozen=True)
@@ -218,12 +219,13 @@ class Inference:
     :class:`bizra.Timeout` on a timeout before the first token.
     """
 
-    def __init__(self, port: _native.InferencePort) -> None:
+    def __init__(self, api: Api, port: _native.InferencePort) -> None:
+        self._api = api
         self._port = port
 
     def with_key(self, secret: str) -> "Inference":
         """Returns a client that uses an API key from ``node.keys``, with its limits and budget."""
-        return Inference(self._port.with_key(secret))
+        return Inference(self._api, self._port.with_key(secret))
 
     def generate(
         self,
@@ -245,23 +247,7 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Answer:
         """Generates a complete answer to a prompt."""
-        asked = _asked(
-            prompt=prompt,
-            system=system,
-            max_tokens=max_tokens,
-            temperature=temperature,
-            top_p=top_p,
-            top_k=top_k,
-            min_p=min_p,
-            repeat_penalty=repeat_penalty,
-            frequency_penalty=frequency_penalty,
-            presence_penalty=presence_penalty,
-            seed=seed,
-            stop=stop,
-            tier=tier,
-            model=model,
-        )
-        return _answer(self._port.generate(asked, timeout).wait())
+        return _answer(self._port.generate(_asked(locals()), timeout).wait())
 
     async def agenerate(
         self,
@@ -283,23 +269,7 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Answer:
         """Async version of :meth:`generate`. Cancelling it cancels the generation."""
-        asked = _asked(
-            prompt=prompt,
-            system=system,
-            max_tokens=max_tokens,
-            temperature=temperature,
-            top_p=top_p,
-            top_k=top_k,
-            min_p=min_p,
-            repeat_penalty=repeat_penalty,
-            frequency_penalty=frequency_penalty,
-            presence_penalty=presence_penalty,
-            seed=seed,
-            stop=stop,
-            tier=tier,
-            model=model,
-        )
-        return _answer(await answer(self._port.generate(asked, timeout)))
+        return _answer(await answer(self._port.generate(_asked(locals()), timeout)))
 
     def stream(
         self,
@@ -325,31 +295,17 @@ class Inference:
         Generation starts at once; a slow reader applies backpressure. A stream is not retried if an
         actor crashes.
         """
-        asked = _asked(
-            prompt=prompt,
-            system=system,
-            max_tokens=max_tokens,
-            temperature=temperature,
-            top_p=top_p,
-            top_k=top_k,
-            min_p=min_p,
-            repeat_penalty=repeat_penalty,
-            frequency_penalty=frequency_penalty,
-            presence_penalty=presence_penalty,
-            seed=seed,
-            stop=stop,
-            tier=tier,
-            model=model,
-        )
-        return Stream(self._port.stream(asked, timeout))
+        return Stream(self._port.stream(_asked(locals()), timeout))
 
     def models(self, *, timeout: Optional[float] = None) -> List[Model]:
         """Lists the discovered models, edge tier first."""
-        return [Model(**told) for told in self._port.models(timeout).wait()]
+        call = self._api.get("inference/models", timeout)
+        return [from_json(Model, it) for it in call.wait()["models"]]
 
     async def amodels(self, *, timeout: Optional[float] = None) -> List[Model]:
         """Async version of :meth:`models`."""
-        return [Model(**told) for told in await answer(self._port.models(timeout))]
+        call = self._api.get("inference/models", timeout)
+        return [from_json(Model, it) for it in (await answer(call))["models"]]
 
     def tier(
         self,
@@ -360,8 +316,8 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Recommendation:
         """Recommends a tier from the prompt's estimated complexity, without generating."""
-        told = self._port.tier(prompt, max_tokens, latency_sensitive, timeout).wait()
-        return Recommendation(**told)
+        call = self._tier(prompt, max_tokens, latency_sensitive, timeout)
+        return from_json(Recommendation, call.wait())
 
     async def atier(
         self,
@@ -372,9 +328,18 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Recommendation:
         """Async version of :meth:`tier`."""
-        call = self._port.tier(prompt, max_tokens, latency_sensitive, timeout)
-        return Recommendation(**await answer(call))
+        call = self._tier(prompt, max_tokens, latency_sensitive, timeout)
+        return from_json(Recommendation, await answer(call))
+
+    def _tier(
+        self, prompt: str, tokens: Optional[int], is_urgent: bool, timeout: Optional[float]
+    ) -> "_native.Call[Any]":
+        # I-JSON integers end at 2**53 - 1. The node caps the value far below that.
+        body = {"max_tokens": tokens and min(tokens, 2**53 - 1), "latency_sensitive": is_urgent}
+        return self._api.post("inference/tier", timeout, prompt=prompt, **body)
 
 
-def _asked(*, stop: Union[str, Sequence[str]], **given: Any) -> Dict[str, Any]:
-    return {"stop": [stop] if isinstance(stop, str) else list(stop), **given}
+def _asked(arguments: Dict[str, Any]) -> Dict[str, Any]:
+    """Prepares the arguments of a generation method. The native module reads them by name."""
+    stop = arguments["stop"]
+    return {**arguments, "stop": [stop] if isinstance(stop, str) else list(stop)}

@@ -4,14 +4,15 @@ import json
 from typing import Any, Dict, List
 
 from bizra import _native
-from bizra.node.call import answer
+from bizra.node.call import Api, answer, segment
 
 
 class Keys:
     """API keys of a node. Use ``node.inference.with_key(secret)`` to send requests with one."""
 
-    def __init__(self, port: _native.KeysPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
+        self._port = node
 
     def create(self, name: str, **terms: Any) -> str:
         """Creates an API key and returns its secret, which the node does not store.
@@ -20,11 +21,11 @@ class Keys:
         3339), ``fallback_model``, ``priority`` (1 to 10) and ``allowed_members`` (node ids). An
         omitted limit does not apply.
         """
-        return str(self._port.create(name, json.dumps(terms)).wait()["secret"])
+        return str(self._port.create_key(name, json.dumps(terms)).wait())
 
     async def acreate(self, name: str, **terms: Any) -> str:
         """Async version of ``create``."""
-        return str((await answer(self._port.create(name, json.dumps(terms))))["secret"])
+        return str(await answer(self._port.create_key(name, json.dumps(terms))))
 
     def list(self) -> List[Dict[str, Any]]:
         """Lists the API keys.
@@ -32,16 +33,16 @@ class Keys:
         Each has ``name``, ``terms``, ``expired``, ``suspended``, ``tokens_today`` and
         ``tokens_reserved``.
         """
-        return self._port.list().wait()
+        return self._api.get("keys", None).wait()["keys"]
 
     async def alist(self) -> List[Dict[str, Any]]:
         """Async version of ``list``."""
-        return await answer(self._port.list())
+        return (await answer(self._api.get("keys", None)))["keys"]
 
     def revoke(self, name: str) -> None:
         """Revokes a key with immediate effect."""
-        self._port.revoke(name).wait()
+        self._api.delete(f"keys/{segment(name)}", None).wait()
 
     async def arevoke(self, name: str) -> None:
         """Async version of ``revoke``."""
-        await answer(self._port.revoke(name))
+        await answer(self._api.delete(f"keys/{segment(name)}", None))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Dict, List, NamedTuple, Optional, Sequence
 
 from bizra import _native
-from bizra.node.call import answer
+from bizra._errors import NotFound, Unavailable
+from bizra.node.call import Api, answer, segment
+from bizra.node.types import from_json, number, vector
 
 
 class Embedder(NamedTuple):
@@ -121,16 +124,15 @@ class Pattern:
 
 
 def _similar(told: Dict[str, Any]) -> List[Similar]:
-    return [Similar(*it) for it in told.get("similar", ())]
+    return [Similar(**it) for it in told.get("similar", ())]
 
 
 def _learned(told: Dict[str, Any]) -> Learned:
-    return Learned(**{**told, "similar": _similar(told)})
+    return from_json(Learned, told, similar=_similar(told))
 
 
 def _pattern(told: Dict[str, Any]) -> Pattern:
-    embedder = Embedder(*told["embedder"])
-    return Pattern(**{**told, "embedder": embedder, "similar": _similar(told)})
+    return from_json(Pattern, told, embedder=Embedder(**told["embedder"]), similar=_similar(told))
 
 
 class Patterns:
@@ -142,8 +144,8 @@ class Patterns:
     argument and :class:`bizra.NotFound` for an unknown pattern.
     """
 
-    def __init__(self, port: _native.PatternsPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
 
     def learn(
         self,
@@ -187,15 +189,21 @@ class Patterns:
         A pattern that does not fit is refused individually. An invalid one fails the whole batch
         with :class:`bizra.InvalidInput`.
         """
-        told = self._port.learn([_taught(lesson) for lesson in lessons], timeout).wait()
-        return [_learned(it) for it in told]
+        patterns = [_taught(lesson) for lesson in lessons]
+        if not patterns:
+            return []
+        call = self._api.post("patterns/batch", timeout, patterns=patterns)
+        return [_learned(it) for it in call.wait()["results"]]
 
     async def alearn_many(
         self, lessons: Sequence[Lesson], *, timeout: Optional[float] = None
     ) -> List[Learned]:
         """Async version of :meth:`learn_many`."""
-        told = await answer(self._port.learn([_taught(lesson) for lesson in lessons], timeout))
-        return [_learned(it) for it in told]
+        patterns = [_taught(lesson) for lesson in lessons]
+        if not patterns:
+            return []
+        call = self._api.post("patterns/batch", timeout, patterns=patterns)
+        return [_learned(it) for it in (await answer(call))["results"]]
 
     def recall(
         self,
@@ -215,10 +223,9 @@ class Patterns:
         Results are sorted best first. ``limit`` is 1 to 100; ``min_similarity`` is -1 to 1, by
         default 0.5. ``tags`` (all must match), ``source`` and ``elevated`` are optional filters.
         """
-        asked = _asked(
-            text, limit, embedding, embedder, min_similarity, tags, source, elevated
-        )
-        return [_pattern(told) for told in self._port.recall(asked, timeout).wait()]
+        asked = _asked(text, limit, embedding, embedder, min_similarity, tags, source, elevated)
+        call = self._api.post("patterns/recall", timeout, **asked)
+        return [_pattern(it) for it in call.wait()["patterns"]]
 
     async def arecall(
         self,
@@ -234,18 +241,21 @@ class Patterns:
         timeout: Optional[float] = None,
     ) -> List[Pattern]:
         """Async version of :meth:`recall`."""
-        asked = _asked(
-            text, limit, embedding, embedder, min_similarity, tags, source, elevated
-        )
-        return [_pattern(told) for told in await answer(self._port.recall(asked, timeout))]
+        asked = _asked(text, limit, embedding, embedder, min_similarity, tags, source, elevated)
+        call = self._api.post("patterns/recall", timeout, **asked)
+        return [_pattern(it) for it in (await answer(call))["patterns"]]
 
     def get(self, id: str, *, timeout: Optional[float] = None) -> Optional[Pattern]:
         """Returns the pattern with this id, or None if it is not stored."""
-        return _maybe(self._port.get(id, timeout).wait())
+        with suppress(NotFound):
+            return _pattern(self._api.get(_path(id), timeout).wait())
+        return None
 
     async def aget(self, id: str, *, timeout: Optional[float] = None) -> Optional[Pattern]:
         """Async version of :meth:`get`."""
-        return _maybe(await answer(self._port.get(id, timeout)))
+        with suppress(NotFound):
+            return _pattern(await answer(self._api.get(_path(id), timeout)))
+        return None
 
     def list(
         self,
@@ -258,7 +268,8 @@ class Patterns:
 
         ``limit`` is 1 to 100 entries; ``after`` is the id of the last entry of the previous page.
         """
-        return [_pattern(told) for told in self._port.list(limit, after, timeout).wait()]
+        call = self._api.page("patterns", timeout, limit, after=after)
+        return [_pattern(it) for it in call.wait()["patterns"]]
 
     async def alist(
         self,
@@ -268,27 +279,30 @@ class Patterns:
         timeout: Optional[float] = None,
     ) -> List[Pattern]:
         """Async version of :meth:`list`."""
-        return [_pattern(told) for told in await answer(self._port.list(limit, after, timeout))]
+        call = self._api.page("patterns", timeout, limit, after=after)
+        return [_pattern(it) for it in (await answer(call))["patterns"]]
 
     def stats(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Returns usage and limits: patterns, bytes, sources, elevated, embedders."""
-        return self._port.stats(timeout).wait()
+        return _stats(self._api.get("patterns/stats", timeout).wait())
 
     async def astats(self, *, timeout: Optional[float] = None) -> Dict[str, Any]:
         """Async version of :meth:`stats`."""
-        return await answer(self._port.stats(timeout))
+        return _stats(await answer(self._api.get("patterns/stats", timeout)))
 
     def sign_feedback(
         self, id: str, positive: bool, *, timeout: Optional[float] = None
     ) -> SignedFeedback:
         """Signs feedback with the node's key, for submission to this or any other node."""
-        return SignedFeedback(*self._port.sign_feedback(id, positive, timeout).wait())
+        call = self._api.post(_path(id, "/feedback/sign"), timeout, positive=positive)
+        return SignedFeedback(**call.wait()["signed"])
 
     async def asign_feedback(
         self, id: str, positive: bool, *, timeout: Optional[float] = None
     ) -> SignedFeedback:
         """Async version of :meth:`sign_feedback`."""
-        return SignedFeedback(*await answer(self._port.sign_feedback(id, positive, timeout)))
+        call = self._api.post(_path(id, "/feedback/sign"), timeout, positive=positive)
+        return SignedFeedback(**(await answer(call))["signed"])
 
     def feedback(
         self,
@@ -304,7 +318,9 @@ class Patterns:
         submitted. An invalid signature raises :class:`bizra.Forbidden`. Unsigned feedback is not
         retried if the actor crashes.
         """
-        return _pattern(self._port.feedback(id, positive, signed, timeout).wait())
+        body = {"positive": positive, "signed": signed and SignedFeedback(*signed)._asdict()}
+        call = self._api.post(_path(id, "/feedback"), timeout, **body)
+        return _pattern(call.wait()["pattern"])
 
     async def afeedback(
         self,
@@ -315,25 +331,28 @@ class Patterns:
         timeout: Optional[float] = None,
     ) -> Pattern:
         """Async version of :meth:`feedback`."""
-        return _pattern(await answer(self._port.feedback(id, positive, signed, timeout)))
+        body = {"positive": positive, "signed": signed and SignedFeedback(*signed)._asdict()}
+        call = self._api.post(_path(id, "/feedback"), timeout, **body)
+        return _pattern((await answer(call))["pattern"])
 
     def pin(self, id: str, pinned: bool = True, *, timeout: Optional[float] = None) -> Pattern:
         """Pins a pattern, which protects it from eviction, or unpins it."""
-        return _pattern(self._port.pin(id, pinned, timeout).wait())
+        return _pattern(self._api.post(_path(id, "/pin" if pinned else "/unpin"), timeout).wait())
 
     async def apin(
         self, id: str, pinned: bool = True, *, timeout: Optional[float] = None
     ) -> Pattern:
         """Async version of :meth:`pin`."""
-        return _pattern(await answer(self._port.pin(id, pinned, timeout)))
+        call = self._api.post(_path(id, "/pin" if pinned else "/unpin"), timeout)
+        return _pattern(await answer(call))
 
     def forget(self, id: str, *, timeout: Optional[float] = None) -> None:
         """Deletes a pattern and all associated data. Not retried if the actor crashes."""
-        self._port.forget(id, timeout).wait()
+        self._api.delete(_path(id), timeout).wait()
 
     async def aforget(self, id: str, *, timeout: Optional[float] = None) -> None:
         """Async version of :meth:`forget`."""
-        await answer(self._port.forget(id, timeout))
+        await answer(self._api.delete(_path(id), timeout))
 
     def elevate(self, id: str, *, timeout: Optional[float] = None) -> Pattern:
         """Proposes a candidate pattern for elevation by consensus.
@@ -342,21 +361,29 @@ class Patterns:
         Raises :class:`bizra.InvalidInput` with the code ``NOT_A_CANDIDATE`` for any other pattern,
         and :class:`bizra.GateRejected` if the gates reject it.
         """
-        return _pattern(self._port.elevate(id, timeout).wait())
+        self._api.post(_path(id, "/elevate"), timeout).wait()
+        return _pattern({**self._api.get(_path(id), timeout).wait(), "content": None})
 
     async def aelevate(self, id: str, *, timeout: Optional[float] = None) -> Pattern:
         """Async version of :meth:`elevate`."""
-        return _pattern(await answer(self._port.elevate(id, timeout)))
+        await answer(self._api.post(_path(id, "/elevate"), timeout))
+        return _pattern({**await answer(self._api.get(_path(id), timeout)), "content": None})
+
+
+def _path(id: str, action: str = "") -> str:
+    return f"patterns/{segment(id)}{action}"
+
+
+def _embedded(embedding: Optional[Sequence[float]], embedder: Optional[Embedder]) -> Dict[str, Any]:
+    return {
+        "embedding": None if embedding is None else vector("embedding", embedding),
+        "embedder": None if embedder is None else Embedder(*embedder)._asdict(),
+    }
 
 
 def _taught(lesson: Lesson) -> Dict[str, Any]:
-    return {
-        "content": lesson.content,
-        "tags": list(lesson.tags),
-        "source": lesson.source,
-        "embedding": lesson.embedding,
-        "embedder": lesson.embedder,
-    }
+    embedded = _embedded(lesson.embedding, lesson.embedder)
+    return {"content": lesson.content, "tags": [*lesson.tags], "source": lesson.source, **embedded}
 
 
 def _asked(
@@ -370,11 +397,10 @@ def _asked(
     elevated: Optional[bool],
 ) -> Dict[str, Any]:
     return {
-        "text": text,
-        "embedding": embedding,
-        "embedder": embedder,
+        "query": text,
+        **_embedded(embedding, embedder),
         "limit": limit,
-        "min_similarity": min_similarity,
+        "min_similarity": None if min_similarity is None else number(min_similarity),
         "tags": list(tags),
         "source": source,
         "elevated": elevated,
@@ -382,13 +408,12 @@ def _asked(
 
 
 def _single(learned: List[Learned]) -> Learned:
-    from bizra import Unavailable
-
     only = learned[0]
     if only.outcome == "refused":
         raise Unavailable(only.error or "", "PATTERNS_FULL")
     return only
 
 
-def _maybe(told: Optional[Dict[str, Any]]) -> Optional[Pattern]:
-    return None if told is None else _pattern(told)
+def _stats(stats: Dict[str, Any]) -> Dict[str, Any]:
+    counts = [{**it, "embedder": list(Embedder(**it["embedder"]))} for it in stats["embedders"]]
+    return {**stats, "embedders": counts}

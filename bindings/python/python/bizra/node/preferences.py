@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Any, Dict, List, Optional
 
 from bizra import _native
-from bizra.node.call import answer
+from bizra.node.call import Api, answer, segment
+from bizra.node.types import from_json
 
 
 @dataclass(frozen=True)
@@ -29,10 +30,6 @@ class Preference:
     observed_at: str
 
 
-def _preference(told: Dict[str, Any]) -> Preference:
-    return Preference(**{name: told[name] for name in Preference.__dataclass_fields__})
-
-
 class Preferences:
     """Learns users' response preferences and renders them for system prompts.
 
@@ -41,8 +38,8 @@ class Preferences:
     seconds, by default ``http.request_seconds`` (30).
     """
 
-    def __init__(self, port: _native.PreferencesPort) -> None:
-        self._port = port
+    def __init__(self, node: _native.NodePort) -> None:
+        self._api = Api(node)
 
     def observe(
         self,
@@ -62,7 +59,9 @@ class Preferences:
         that looks like an instruction, a secret or personal data, and :class:`bizra.Unavailable`
         with the code ``ACTOR_DOWN`` if the actor crashed; the call is not retried.
         """
-        return _preference(self._port.observe(subject, type, value, key, timeout).wait())
+        body = {"subject": subject, "type": type, "key": key, "value": value}
+        call = self._api.post("preferences/observe", timeout, **body)
+        return from_json(Preference, call.wait())
 
     async def aobserve(
         self,
@@ -74,15 +73,19 @@ class Preferences:
         timeout: Optional[float] = None,
     ) -> Preference:
         """Async version of :meth:`observe`."""
-        return _preference(await answer(self._port.observe(subject, type, value, key, timeout)))
+        body = {"subject": subject, "type": type, "key": key, "value": value}
+        call = self._api.post("preferences/observe", timeout, **body)
+        return from_json(Preference, await answer(call))
 
     def list(self, subject: str, *, timeout: Optional[float] = None) -> List[Preference]:
         """Lists all observed values of a subject, by type, the active one first."""
-        return [_preference(told) for told in self._port.list(subject, timeout).wait()]
+        call = self._api.get(f"preferences/of/{segment(subject)}", timeout)
+        return [from_json(Preference, it) for it in call.wait()["preferences"]]
 
     async def alist(self, subject: str, *, timeout: Optional[float] = None) -> List[Preference]:
         """Async version of :meth:`list`."""
-        return [_preference(told) for told in await answer(self._port.list(subject, timeout))]
+        call = self._api.get(f"preferences/of/{segment(subject)}", timeout)
+        return [from_json(Preference, it) for it in (await answer(call))["preferences"]]
 
     def subjects(
         self,
@@ -95,7 +98,8 @@ class Preferences:
 
         ``limit`` is 1 to 100 entries; ``after`` is the last subject of the previous page.
         """
-        return self._port.subjects(limit, after, timeout).wait()
+        call = self._api.page("preferences", timeout, limit, after=after)
+        return call.wait()["subjects"]
 
     async def asubjects(
         self,
@@ -105,7 +109,8 @@ class Preferences:
         timeout: Optional[float] = None,
     ) -> List[Dict[str, Any]]:
         """Async version of :meth:`subjects`."""
-        return await answer(self._port.subjects(limit, after, timeout))
+        call = self._api.page("preferences", timeout, limit, after=after)
+        return (await answer(call))["subjects"]
 
     def forget(
         self,
@@ -119,7 +124,8 @@ class Preferences:
 
         Returns the number of deleted values.
         """
-        return self._port.forget(subject, type, key, timeout).wait()
+        call = self._api.post("preferences/forget", timeout, subject=subject, type=type, key=key)
+        return call.wait()["forgotten"]
 
     async def aforget(
         self,
@@ -130,7 +136,8 @@ class Preferences:
         timeout: Optional[float] = None,
     ) -> int:
         """Async version of :meth:`forget`."""
-        return await answer(self._port.forget(subject, type, key, timeout))
+        call = self._api.post("preferences/forget", timeout, subject=subject, type=type, key=key)
+        return (await answer(call))["forgotten"]
 
     def apply(
         self, subject: str, system: Optional[str] = None, *, timeout: Optional[float] = None
@@ -141,10 +148,12 @@ class Preferences:
         Values are inserted into fixed sentence templates, at most 16 and 1 KiB in total, so that no
         value acts as an instruction by itself.
         """
-        return self._port.apply(subject, system, timeout).wait()
+        call = self._api.post("preferences/apply", timeout, subject=subject, system=system)
+        return call.wait()["system"]
 
     async def aapply(
         self, subject: str, system: Optional[str] = None, *, timeout: Optional[float] = None
     ) -> Optional[str]:
         """Async version of :meth:`apply`."""
-        return await answer(self._port.apply(subject, system, timeout))
+        call = self._api.post("preferences/apply", timeout, subject=subject, system=system)
+        return (await answer(call))["system"]

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any, Dict, List, Sequence, TypeVar, Union
+import math
+import sys
+from typing import Any, Dict, List, Sequence, Type, TypeVar, Union
 
+from bizra._errors import InvalidInput
 from bizra._native import NodeId, PCIEnvelope
 
 _T = TypeVar("_T")
@@ -28,3 +31,22 @@ def listed(items: Sequence[_T]) -> List[_T]:
     if isinstance(items, (str, bytes, bytearray, memoryview)):
         raise TypeError(f"a list is required, not {type(items).__name__}")
     return items if type(items) is list else list(items)
+
+
+def number(value: float) -> float:
+    """Prepares a bounded number for JSON. NaN and infinity become a number that is out of range."""
+    return float(value) if math.isfinite(value) else sys.float_info.max
+
+
+def vector(argument: str, values: Sequence[float]) -> List[float]:
+    """Prepares an embedding for JSON, which has neither NaN nor infinity."""
+    if not all(map(math.isfinite, values)):
+        message = f"{argument} has a number that is not finite"
+        raise InvalidInput(message, "INVALID_EMBEDDING", {"argument": argument})
+    return list(map(float, values))
+
+
+def from_json(cls: Type[_T], fields: Dict[str, Any], **converted: Any) -> _T:
+    """Builds a dataclass from a JSON object and ``converted`` fields, ignoring unknown keys."""
+    known = vars(cls)["__dataclass_fields__"]
+    return cls(**{name: it for name, it in {**fields, **converted}.items() if name in known})
