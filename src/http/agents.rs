@@ -5,20 +5,19 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bizra_agents::agent::{AgentError, AgentExitResult};
-use bizra_agents::permit::{AgentCapabilityGrant, AgentUsage};
-use bizra_agents::place::{AgentLocation, AgentRecord};
+use bizra_agents::agent::AgentError;
 use bizra_agents::turn::CODE_BYTES_MAX;
+use bizra_api::agents::{
+    AgentAnswer, AgentDetails, AgentList, AgentMessage, AgentRunRequest, AgentSummary,
+};
 use bizra_domain::inference::tools::Tool;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
-use crate::http::body::{self, JsonBody};
+use crate::http::body;
+use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
-use crate::http::openai::tools::OpenAiFunction;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::agents::AgentLaunchParams;
 
@@ -58,85 +57,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Request to start a WebAssembly agent in the node's sandbox.
-#[derive(Debug, Deserialize, ToSchema)]
-pub(super) struct AgentRunRequest {
-    /// Agent name.
-    #[schema(pattern = "^[a-z][a-z0-9-]{0,23}$")]
-    name: String,
-    /// A WebAssembly component of at most 32 MiB, in base64.
-    code_b64: String,
-    /// Capabilities granted to the agent. Default: computation only.
-    grant: Option<AgentCapabilityGrant>,
-    /// Tools that the agent offers to models.
-    tools: Option<Vec<OpenAiFunction>>,
-    /// Input text, delivered to the agent as its first event.
-    input: Option<String>,
-}
-
-/// Identity, location and resource usage of a WebAssembly agent, as known to this node.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct AgentSummary {
-    /// Agent id, the same on every node.
-    id: String,
-    /// Name given by the agent's owner.
-    name: String,
-    /// Whether the agent is on this node, migrating or terminated. `in_doubt` means that the destination node has not yet
-    /// confirmed that it received the agent.
-    #[schema(pattern = "^(here|leaving|in_doubt|away|done|ended)$")]
-    state: &'static str,
-    /// Node that the agent is migrating to or has migrated to.
-    destination: Option<String>,
-    /// Whether the agent was started on another node and migrated here.
-    is_visitor: bool,
-    /// Resources that the agent had used when it last ran on this node.
-    #[serde(flatten)]
-    usage: AgentUsage,
-}
-
-impl AgentSummary {
-    fn of(record: &AgentRecord) -> Self {
-        let (state, ticket) = match &record.location {
-            AgentLocation::Here => ("here", None),
-            AgentLocation::Leaving(ticket) => ("leaving", Some(ticket)),
-            AgentLocation::InDoubt(ticket, _) => ("in_doubt", Some(ticket)),
-            AgentLocation::Away(ticket, _) => ("away", Some(ticket)),
-        };
-        let ending = record.agent.ending.as_ref();
-        Self {
-            id: record.id().to_owned(),
-            name: record.agent.permit.name.clone(),
-            state: ending.map_or(state, |it| if it.is_done { "done" } else { "ended" }),
-            destination: ticket.map(|it| it.to.clone()),
-            is_visitor: record.home.is_some(),
-            usage: record.agent.usage,
-        }
-    }
-}
-
-/// A WebAssembly agent with its log and outcome.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct AgentDetails {
-    /// Identity and location of the agent.
-    #[serde(flatten)]
-    summary: AgentSummary,
-    /// Most recent log lines, oldest first.
-    log: Vec<String>,
-    /// Signature with which the destination node confirmed that it received the migrating agent.
-    receipt: Option<String>,
-    /// Result of the agent, or the reason it was terminated.
-    ending: Option<AgentExitResult>,
-}
-
-fn agent_details_response(record: &AgentRecord) -> Json<AgentDetails> {
-    let receipt = match &record.location {
-        AgentLocation::Away(_, receipt) => Some(receipt.clone()),
-        _ => None,
-    };
-    let (log, ending) = (record.agent.log.0.clone().into(), record.agent.ending.clone());
-    Json(AgentDetails { summary: AgentSummary::of(record), log, receipt, ending })
-}
-
 /// Starts an agent.
 ///
 /// The node compiles the WebAssembly code, signs a permit (the agent's granted capabilities), and responds once both
@@ -170,14 +90,7 @@ pub(super) async fn run(
         tools: tools.into_iter().flatten().map(Tool::from).collect(),
         input: input.unwrap_or_default(),
     };
-    Ok(agent_details_response(&*app.handles.agents.launch(deadline, Box::new(new)).await??))
-}
-
-/// The WebAssembly agents known to the node.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct AgentList {
-    /// Agents, oldest first, including the last 256 that have terminated or migrated away.
-    agents: Vec<AgentSummary>,
+    Ok(Json(AgentDetails::from(&*app.handles.agents.launch(deadline, Box::new(new)).await??)))
 }
 
 /// Lists the agents.
@@ -195,7 +108,9 @@ pub(super) async fn list(
 ) -> Result<Json<AgentList>, ApiError> {
     let mut records = app.handles.agents.list(deadline).await??;
     records.sort_by_key(|record| record.agent.permit.issued_ms);
-    Ok(Json(AgentList { agents: records.iter().map(|record| AgentSummary::of(record)).collect() }))
+    Ok(Json(AgentList {
+        agents: records.iter().map(|record| AgentSummary::from(&**record)).collect(),
+    }))
 }
 
 /// Returns the log and result of an agent.
@@ -214,21 +129,7 @@ pub(super) async fn get_agent_details(
     RequestDeadline(deadline): RequestDeadline,
     agent: Result<Path<String>, PathRejection>,
 ) -> Result<Json<AgentDetails>, ApiError> {
-    Ok(agent_details_response(&*app.handles.agents.find(deadline, agent?.0).await??))
-}
-
-/// A message for a WebAssembly agent.
-#[derive(Debug, Deserialize, ToSchema)]
-pub(super) struct AgentMessage {
-    /// Message text, at most 64 KiB.
-    text: String,
-}
-
-/// A WebAssembly agent's reply to a message.
-#[derive(Debug, Serialize, ToSchema)]
-pub(super) struct AgentAnswer {
-    /// Reply text; null if the agent did not reply.
-    reply: Option<String>,
+    Ok(Json(AgentDetails::from(&*app.handles.agents.find(deadline, agent?.0).await??)))
 }
 
 /// Sends a message to an agent.
@@ -280,7 +181,7 @@ pub(super) async fn kill(
     RequestDeadline(deadline): RequestDeadline,
     agent: Result<Path<String>, PathRejection>,
 ) -> Result<Json<AgentDetails>, ApiError> {
-    Ok(agent_details_response(&*app.handles.agents.kill(deadline, agent?.0).await??))
+    Ok(Json(AgentDetails::from(&*app.handles.agents.kill(deadline, agent?.0).await??)))
 }
 
 impl From<AgentError> for ApiError {

@@ -2,6 +2,8 @@
 
 use axum::Json;
 use axum::response::Response;
+use bizra_api::parameters::GenerationParameters;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::estimate;
@@ -30,8 +32,7 @@ use crate::http::history::{
 };
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionResponseFields;
-use crate::http::openapi::forms::AnyJson;
-use crate::http::parameters::GenerationParameters;
+use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {

@@ -3,19 +3,18 @@
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use bizra_domain::chain::CommittedBlock;
-use bizra_proof::digest::Digest;
-use bizra_proof::id::NodeId;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use bizra_api::chain::{
+    BlockPage, ChainStatus, DraftGenesisRequest, SignGenesisRequest, ValidatorVoteRequest,
+};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::{DigestHex, NodeIdHex};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::consensus::{ChainStatus, GovernanceChange};
+use crate::messages::consensus::GovernanceChange;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     let changes = [
@@ -59,15 +58,6 @@ struct BlocksQuery {
     after: Option<u64>,
 }
 
-/// One page of the blocks that the federation's consensus has committed.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "blocks": [] })))]
-struct BlockPage {
-    /// Blocks with their votes, oldest first; empty after the last page. See `docs/consensus.md` for the format.
-    #[schema(value_type = Vec<Object>)]
-    blocks: Vec<CommittedBlock>,
-}
-
 /// Lists the blocks that the federation's consensus has committed.
 #[utoipa::path(
     get,
@@ -88,21 +78,6 @@ async fn list_blocks(
         ));
     }
     Ok(Json(BlockPage { blocks: app.handles.consensus.blocks(deadline, first).await?? }))
-}
-
-/// Request to draft a genesis document, which founds a federation's consensus and names its first validators.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = FoundRequest, examples(json!({ "name": "home" })))]
-struct DraftGenesisRequest {
-    /// Human-readable name of the federation.
-    #[schema(min_length = 1, max_length = 64)]
-    name: String,
-    /// Number of members that must sign the genesis document; must be more than half. Default: more than two thirds.
-    #[schema(minimum = 2, maximum = 16)]
-    threshold: Option<usize>,
-    /// Whether to sign even if this node has already signed a different draft of the genesis document.
-    #[serde(default)]
-    instead: bool,
 }
 
 /// Drafts and signs a genesis document, which names the first validators of the federation's consensus.
@@ -131,18 +106,6 @@ async fn draft_genesis(
     ))
 }
 
-/// Request to sign a draft of the genesis document, which names a federation's first validators.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = DraftRequest, examples(json!({ "id": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664" })))]
-struct SignGenesisRequest {
-    /// Id of the draft: the SHA-256 of the genesis document's canonical JSON.
-    #[schema(value_type = DigestHex)]
-    id: Digest,
-    /// Whether to sign even if this node has already signed a different draft of the genesis document.
-    #[serde(default)]
-    instead: bool,
-}
-
 /// Signs the genesis document that another member drafted.
 #[utoipa::path(
     post,
@@ -159,15 +122,6 @@ async fn sign_genesis(
     JsonBody(request): JsonBody<SignGenesisRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(app.handles.consensus.sign_draft(deadline, request.id, request.instead).await??))
-}
-
-/// Request body that names the node to add to or remove from the validator set.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = MotionSubject, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
-struct ValidatorVoteRequest {
-    /// Id of the node that the validators vote on.
-    #[schema(value_type = NodeIdHex)]
-    node_id: NodeId,
 }
 
 /// Votes for a motion to make a member a validator.

@@ -2,6 +2,7 @@
 //! answers with probabilities.
 
 use axum::response::Response;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_proof::envelope::EnvelopeId;
@@ -17,7 +18,6 @@ use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
 };
 use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
-use crate::http::openapi::forms::AnyJson;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Maximum questions per request, the same as in Ollama. Each question costs one pass over the whole input.

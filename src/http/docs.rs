@@ -7,6 +7,7 @@ use std::sync::OnceLock;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
+use bizra_api::schema::AnyJson;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderValue};
 use swagger_ui_redist::SwaggerUi;
@@ -15,7 +16,7 @@ use utoipa_axum::routes;
 use crate::http::app::AppState;
 use crate::http::error::ApiError;
 use crate::http::openapi;
-use crate::http::openapi::forms::{AnyJson, DocsFileName};
+use crate::http::openapi::forms::DocsFileName;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {

@@ -6,6 +6,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use bizra_api::envelope::{
+    Attestation, CreatedEnvelope, EnvelopeCreateRequest, EnvelopeLogPage, EnvelopeLookup,
+    EraseEnvelopesRequest, EraseResponse, UnvalidatedParentRef, VerifyEnvelopeResponse,
+};
+use bizra_api::schema::{EnvelopeIdText, TimeText, UnverifiedEnvelopeJson};
 use bizra_domain::ledger::ledger_account_name;
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -20,28 +25,20 @@ use bizra_proof::id::NodeId;
 use bizra_proof::identity::SignaturePurpose;
 use bizra_proof::json::JsonErrorKind;
 use bizra_proof::reject::RejectCode;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::audit;
-use crate::http::body::{self, JsonBody, RawBody};
-use crate::http::error::{ApiError, invalid_hex};
+use crate::http::body::{JsonBody, RawBody};
+use crate::http::error::{ApiError, into_response_type, invalid_hex};
 use crate::http::openai::CHOICES_MAX;
-use crate::http::openapi::forms::{
-    AnyJson, DigestHex, EnvelopeIdText, NodeIdHex, TimeText, UnverifiedEnvelopeJson,
-};
-use crate::http::openapi::shapes::{
-    AttestationSchema, CreatedEnvelopeSchema, EnvelopeLogPageSchema, EnvelopeLookupSchema,
-    VerificationReportSchema,
-};
 use crate::http::page::{next_cursor, validate_page_size};
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::server::PeerAddr;
 use crate::http::tlog::TEXT;
+use crate::http::{audit, body};
 use crate::messages::addr::Deadline;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -74,42 +71,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Request to create a signed envelope: its payload and header fields.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = EnvelopeCreateRequest, examples(json!({ "payload": { "answer": 42 }, "ttl": 600 })))]
-pub(super) struct EnvelopeCreateRequest {
-    /// Any I-JSON value, at most 1 MiB in its canonical form.
-    #[schema(value_type = AnyJson)]
-    payload: Value,
-    /// Lifetime in seconds, 1 to 3600. Default: 3600.
-    #[schema(
-        extensions(("minimum" = json!(1)), ("maximum" = json!(TTL_S_MAX))),
-        default = json!(TTL_S_MAX)
-    )]
-    ttl: Option<i64>,
-    /// Parent envelopes that the payload was derived from.
-    provenance: Option<Vec<UnvalidatedParentRef>>,
-    /// Id of the only node that may accept the envelope as a one-time message (`consume` in verification). Default: any
-    /// node.
-    #[schema(value_type = Option<NodeIdHex>)]
-    audience: Option<String>,
-}
-
-/// Reference to a parent envelope: an earlier signed record that the new payload was derived from.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = ParentRequest, examples(json!({
-    "id": "pci_79b5562e8fe654f94078b112e8a98ba7",
-    "content_hash": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
-})))]
-pub(super) struct UnvalidatedParentRef {
-    /// Id of the parent envelope.
-    #[schema(value_type = EnvelopeIdText)]
-    id: String,
-    /// Digest of the parent's payload, as in its header.
-    #[schema(value_type = DigestHex)]
-    content_hash: String,
-}
-
 /// Seals a payload in a signed envelope.
 ///
 /// The response has the envelope's fields at the top level, and the whole envelope again under `envelope`, where some
@@ -119,7 +80,7 @@ pub(super) struct UnvalidatedParentRef {
     path = "/api/v1/pci/envelope/create",
     request_body = EnvelopeCreateRequest,
     responses(
-        (status = 200, body = CreatedEnvelopeSchema),
+        (status = 200, body = CreatedEnvelope),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
 )]
@@ -127,7 +88,7 @@ pub(super) async fn create_envelope(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<EnvelopeCreateRequest>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<CreatedEnvelope>, ApiError> {
     let header = EnvelopeHeaderParams::from_request(&request)?;
     let constitution = app.handles.gate_chain.constitution(deadline).await?.digest();
     let draft = EnvelopeDraft {
@@ -141,11 +102,8 @@ pub(super) async fn create_envelope(
         payload: request.payload,
     };
     let sealed = app.handles.envelope.create(deadline, Box::new(draft), None).await??;
-    let mut answer = sealed.to_value();
-    if let Some(fields) = answer.as_object_mut() {
-        fields.insert("envelope".into(), sealed.to_value());
-    }
-    Ok(Json(answer))
+    let envelope = sealed.to_value();
+    Ok(Json(CreatedEnvelope { fields: envelope.clone(), envelope }))
 }
 
 /// Validated header fields of a request to create an envelope.
@@ -216,7 +174,7 @@ pub(super) struct VerifyEnvelopeQuery {
     path = "/api/v1/pci/envelope/verify",
     params(VerifyEnvelopeQuery),
     request_body = UnverifiedEnvelopeJson,
-    responses((status = 200, body = VerificationReportSchema)),
+    responses((status = 200, body = VerifyEnvelopeResponse)),
 )]
 pub(super) async fn verify(
     State(app): State<AppState>,
@@ -226,7 +184,7 @@ pub(super) async fn verify(
     id: RequestId,
     headers: HeaderMap,
     RawBody(body): RawBody,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<VerifyEnvelopeResponse>, ApiError> {
     let Query(VerifyEnvelopeQuery { consume, fresh }) = query?;
     let report = if consume.unwrap_or(false) {
         // Verifying is read-only, but recording the nonce uses up space in the replay window.
@@ -242,7 +200,7 @@ pub(super) async fn verify(
     if report.code == Some(RejectCode::RejectSchema) {
         check_is_json(&body)?;
     }
-    Ok(Json(report.to_json()))
+    Ok(Json(into_response_type(report.to_json())?))
 }
 
 /// Looks up a signed envelope in this node's log of issued envelopes.
@@ -257,7 +215,7 @@ pub(super) async fn verify(
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope."), ExportFormatQuery),
     responses(
         (status = 200, content(
-            (EnvelopeLookupSchema = "application/json"), (AttestationSchema = "application/vnd.dsse.envelope.v1+json"),
+            (EnvelopeLookup = "application/json"), (Attestation = "application/vnd.dsse.envelope.v1+json"),
         )),
         (status = 404, description = "Envelope not found on this node."),
     ),
@@ -278,13 +236,9 @@ pub(super) async fn get_envelope(
         return Ok(([(CONTENT_TYPE, DSSE)], attestation).into_response());
     }
     let logged = find_log_entry(&app, deadline, client, id).await?;
-    let mut answer = logged.head.to_json();
-    if let Some(fields) = answer.as_object_mut() {
-        fields.insert("issued".into(), Value::Bool(true));
-        let envelope = logged.envelope.map(|sealed| sealed.to_value());
-        fields.insert("envelope".into(), envelope.unwrap_or_default());
-    }
-    Ok(Json(answer).into_response())
+    let head = into_response_type(logged.head.to_json())?;
+    let envelope = logged.envelope.map(|sealed| sealed.to_value());
+    Ok(Json(EnvelopeLookup { head, issued: true, envelope }).into_response())
 }
 
 const DSSE: &str = "application/vnd.dsse.envelope.v1+json";
@@ -315,7 +269,7 @@ enum ExportFormat {
     path = "/api/v1/pci/envelope/{id}/attestation",
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer.")),
     responses(
-        (status = 200, body = AttestationSchema),
+        (status = 200, body = Attestation),
         (status = 404, description = "Envelope not found on this node."),
     ),
 )]
@@ -324,7 +278,7 @@ pub(super) async fn export_attestation(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<Attestation>, ApiError> {
     let logged = find_log_entry(&app, deadline, client, id).await?;
     let sealed = logged.envelope.ok_or_else(envelope_removed_error)?;
     let statement = InTotoStatement::from_envelope(&sealed.to_value())
@@ -335,7 +289,7 @@ pub(super) async fn export_attestation(
     let signed = signed
         .first()
         .ok_or_else(|| ApiError::internal("the identity actor returned no signature"))?;
-    Ok(Json(statement.into_dsse(signed)))
+    Ok(Json(into_response_type(statement.into_dsse(signed))?))
 }
 
 /// Returns a transparency log inclusion proof for an envelope.
@@ -395,27 +349,6 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
         "envelope not found for this caller: {id}; use the node's token to access all callers' envelopes"
     );
     ApiError::new(StatusCode::NOT_FOUND, "ENVELOPE_UNKNOWN", error)
-}
-
-/// The envelopes to erase. Give exactly one field.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(as = EraseRequest, examples(json!({ "key": "alice" })))]
-pub(super) struct EraseEnvelopesRequest {
-    /// Ids of the envelopes to erase, or of their API responses (such as `chatcmpl-...`).
-    ids: Option<Vec<String>>,
-    /// Name of an API key, which may be revoked. Erases all answers generated for it.
-    key: Option<String>,
-    /// Set to true to erase every envelope.
-    all: Option<bool>,
-}
-
-/// Result of erasing envelopes from the log.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Erased)]
-pub(super) struct EraseResponse {
-    /// Number of envelopes erased.
-    erased: u64,
 }
 
 /// Erases the stored content of signed envelopes.
@@ -495,21 +428,21 @@ pub(super) struct EnvelopeLogQueryParams {
     get,
     path = "/api/v1/pci/envelopes",
     params(EnvelopeLogQueryParams),
-    responses((status = 200, body = EnvelopeLogPageSchema)),
+    responses((status = 200, body = EnvelopeLogPage)),
 )]
 pub(super) async fn list_issued_envelopes(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<EnvelopeLogQueryParams>, QueryRejection>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<EnvelopeLogPage>, ApiError> {
     let Query(query) = query?;
     let page = query.to_page_query()?;
     let limit = page.limit;
     let heads = app.handles.envelope.log(deadline, page);
     let heads = heads.await??;
     let next = next_cursor(&heads, limit, |last| last.id.to_string());
-    let entries: Vec<Value> = heads.iter().map(EnvelopeSummary::to_json).collect();
-    Ok(Json(json!({ "envelopes": entries, "next": next })))
+    let envelopes = into_response_type(heads.iter().map(EnvelopeSummary::to_json).collect())?;
+    Ok(Json(EnvelopeLogPage { envelopes, next }))
 }
 
 impl EnvelopeLogQueryParams {
@@ -562,6 +495,7 @@ fn lenient_parser_accepts(problem: JsonErrorKind) -> bool {
 mod tests {
     use super::*;
     use crate::http::error_shape::ErrorFormat;
+    use serde_json::Value;
 
     const HASH: &str = "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664";
 

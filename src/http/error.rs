@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::response::{IntoResponse, Response};
+use bizra_api::error::ErrorBody;
 use bizra_domain::inference::InferenceError;
 use bizra_domain::inference::request::RequestError;
 use bizra_domain::model_store::listing::ModelStoreOperationError;
@@ -13,6 +14,7 @@ use bizra_proof::identity::IdentityError;
 use bizra_proof::reject::RejectCode;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::messages::addr::CallError;
@@ -213,10 +215,15 @@ impl ApiError {
     /// Renders the JSON body that the caller receives.
     pub fn to_json(&self, request_id: &str) -> Value {
         let mut json = self.0.extra.clone();
-        json.insert("error".into(), json!(self.0.error));
-        json.insert("code".into(), json!(self.0.code));
-        json.insert("details".into(), json!(self.0.details));
-        json.insert("request_id".into(), json!(request_id));
+        let body = ErrorBody {
+            error: self.0.error.to_string(),
+            code: self.0.code.to_owned(),
+            details: self.0.details.clone(),
+            request_id: request_id.to_owned(),
+        };
+        if let Value::Object(fields) = json!(body) {
+            json.extend(fields);
+        }
         Value::Object(json)
     }
 
@@ -273,6 +280,14 @@ pub(super) fn invalid_field(
 /// Creates a 400 `INVALID_HEX` error for the value at `path`.
 pub(super) fn invalid_hex(path: &str, error: &impl ToString) -> ApiError {
     ApiError::bad_request("INVALID_HEX", error.to_string()).with_details(path)
+}
+
+/// Reads a record that defines its own JSON form, for storage or signing, as the type that the API documents.
+///
+/// # Errors
+/// 500 if the two disagree.
+pub(super) fn into_response_type<T: DeserializeOwned>(record: Value) -> Result<T, ApiError> {
+    serde_json::from_value(record).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 impl From<CallError> for ApiError {

@@ -5,27 +5,28 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
-use bizra_domain::federation::{
-    CONTENT_BYTES_MAX, PAGE_MAX, PATTERN_ID_CHARS_MAX, PatternProposal, ProposalDraft,
-    ProposalError, ProposalId, ProposalOutcome, ProposalPageRequest, RecordedProposal,
-    proposal_confidence_min,
+use bizra_api::federation::{
+    FederationStatus, InviteRequest, InviteResponse, JoinRequest, MachineName, PeerListResponse,
+    ProposalPage, ProposalRecord, ProposeRequest, ProposeResponse,
 };
-use bizra_domain::gossip::roster::MemberRole;
-use bizra_domain::gossip::{FederationError, FederationMode, NearbyNode, Peer};
+use bizra_api::schema::{NodeIdHex, ProposalIdText};
+use bizra_domain::federation::{
+    PAGE_MAX, PatternProposal, ProposalDraft, ProposalError, ProposalId, ProposalOutcome,
+    ProposalPageRequest, RecordedProposal,
+};
+use bizra_domain::gossip::{FederationError, Peer};
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::format_timestamp;
 use bizra_proof::id::NodeId;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
-use utoipa::{IntoParams, ToSchema};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, OptionalBody};
-use crate::http::error::{ApiError, invalid_hex};
-use crate::http::openapi::forms::{EmbeddingNumber, NodeIdHex, ProposalIdText, ProposalStatusName};
-use crate::http::openapi::proposals::{ProposalPage, ProposalRecord};
+use crate::http::error::{ApiError, into_response_type, invalid_hex};
 use crate::http::page::{next_cursor, validate_page_size};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -53,55 +54,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             ],
         ),
     ]
-}
-
-/// Membership and consensus status of this node.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = FederationStatus)]
-pub(super) struct FederationStatus {
-    /// Whether the peer-to-peer socket is bound and listening.
-    connected: bool,
-    /// Whether the node is standalone (`solo`) or part of a federation (`federated`).
-    mode: FederationMode,
-    /// Id of this node, derived from its active signing key.
-    #[schema(value_type = NodeIdHex)]
-    node_id: String,
-    /// The node's libp2p peer id; null if it has none.
-    #[schema(required)]
-    peer_id: Option<String>,
-    /// The node's role; null if it is not in a federation.
-    #[schema(required)]
-    role: Option<MemberRole>,
-    /// Addresses on which the node listens for peers.
-    listen_addrs: Vec<String>,
-    /// Configured peer-to-peer port; open only if `connected`.
-    gossip_port: u16,
-    /// Number of known peers. Same as `peer_count`; clients read both names.
-    peers: usize,
-    /// Number of known peers.
-    peer_count: usize,
-    /// The known peers.
-    peer_list: Vec<Peer>,
-    /// Nodes discovered on the local network, whether members or not.
-    nearby: Vec<NearbyNode>,
-    /// Gossip rounds since the node started.
-    gossip_round: u64,
-    /// Peer messages rejected since the node started.
-    refused_messages: u64,
-    /// Height of the latest consensus decision; 0 before the first.
-    consensus_height: u64,
-    /// Number of patterns (short texts with embeddings) stored on the node.
-    pattern_count: u64,
-    /// Number of stored patterns that the validators have accepted by a consensus vote.
-    decided_count: u64,
-    /// Number of proposed patterns that still await the validators' vote.
-    pending_count: usize,
-    /// Number of validators.
-    validators: usize,
-    /// Number of Byzantine validators that can be tolerated.
-    fault_tolerance: usize,
-    /// Number of votes needed for a decision.
-    quorum: usize,
 }
 
 /// Returns the federation status.
@@ -149,14 +101,6 @@ pub(super) async fn status(
     }))
 }
 
-/// A list of peers.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Peers, examples(json!({ "peers": [] })))]
-pub(super) struct PeerListResponse {
-    /// The known peers.
-    peers: Vec<Peer>,
-}
-
 /// Lists the known peers.
 #[utoipa::path(get, path = "/api/v1/federation/peers", responses((status = 200, body = PeerListResponse)))]
 pub(super) async fn peers(
@@ -175,32 +119,6 @@ fn redact_peers_for_anonymous_client(client: ClientIdentity, mut peers: Vec<Peer
         peers.iter_mut().for_each(|peer| peer.evidence = None);
     }
     peers
-}
-
-/// Parameters of a new invitation.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(examples(json!({ "seconds": 900, "uses": 1 })))]
-pub(super) struct InviteRequest {
-    /// Validity period in seconds. Default: 15 minutes; at most a week.
-    #[schema(minimum = 1, maximum = 604_800, default = 900)]
-    seconds: Option<u32>,
-    /// Number of nodes that may join with the invitation. Default: 1.
-    #[schema(minimum = 1, maximum = 15, default = 1)]
-    uses: Option<u32>,
-    /// Role of the invited nodes. Default: `member`.
-    role: Option<MemberRole>,
-}
-
-/// A newly created invitation, with which other nodes can join this federation.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = InvitationMade)]
-pub(super) struct InviteResponse {
-    /// Invitation string to pass to `bizra join` on the other machine. Anyone who has it can join.
-    invitation: String,
-    /// Expiry time, as an RFC 3339 timestamp.
-    expires_at: Option<String>,
-    /// Number of nodes that may join with the invitation.
-    uses: u32,
 }
 
 /// Creates an invitation with which another node can join this node's federation.
@@ -239,15 +157,6 @@ const INVITATION_SECONDS_MAX: u32 = 604_800;
 
 /// Maximum uses of an invitation: the maximum federation size minus this node.
 const INVITATION_USES_MAX: u32 = 15;
-
-/// A request to join a federation.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "invitation": "bizra1_eyJwIjoi" })))]
-pub(super) struct JoinRequest {
-    /// Invitation string printed by the inviting node.
-    #[schema(max_length = 8192)]
-    invitation: String,
-}
 
 /// Joins a federation with an invitation.
 #[utoipa::path(
@@ -364,15 +273,6 @@ fn node_id_from_path(path: Result<Path<String>, PathRejection>) -> Result<NodeId
     NodeId::from_hex(&path?).map_err(|error| invalid_hex("id", &error))
 }
 
-/// Display name of this machine in the federation.
-#[derive(Debug, Deserialize, Serialize, ToSchema)]
-#[schema(examples(json!({ "name": "office-gpu" })))]
-pub(super) struct MachineName {
-    /// Name shown to other federation members in place of the host name.
-    #[schema(min_length = 1, max_length = 64)]
-    name: String,
-}
-
 /// Renames this machine.
 ///
 /// Members see the new name within seconds.
@@ -404,66 +304,6 @@ impl From<FederationError> for ApiError {
             FederationError::Unavailable(_) => Self::unavailable("FEDERATION_UNAVAILABLE", text),
         }
     }
-}
-
-/// Request to propose a pattern (a short text with an embedding) for a consensus vote of the validators.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({
-    "pattern_id": "pat_1",
-    "pattern_embedding": [0.25, -1.0],
-    "source_node": "2152f8d19b791d24453242e15f2eab6c",
-    "confidence": 0.97,
-    "content": "Ask before you act.",
-})))]
-pub(super) struct ProposeRequest {
-    /// Id of the proposed pattern.
-    #[schema(
-        min_length = 1,
-        pattern = "^[A-Za-z0-9._:-]+$",
-        extensions(("maxLength" = json!(PATTERN_ID_CHARS_MAX)))
-    )]
-    pattern_id: String,
-    /// Embedding vector of the pattern.
-    #[schema(value_type = Vec<EmbeddingNumber>, min_items = 1)]
-    pattern_embedding: Vec<f64>,
-    /// Id of the node that observed the pattern.
-    #[schema(value_type = NodeIdHex)]
-    source_node: String,
-    /// Confidence of the source node in the pattern. A value below the minimum is rejected with 403
-    /// (`CONFIDENCE_TOO_LOW`).
-    #[schema(maximum = 1, extensions(("minimum" = json!(proposal_confidence_min()))))]
-    confidence: f64,
-    /// Pattern text. The length limit applies to UTF-8 bytes, not characters.
-    #[schema(extensions(("maxLength" = json!(CONTENT_BYTES_MAX))))]
-    content: Option<String>,
-}
-
-/// Outcome of proposing a pattern for a consensus vote: status and vote counts.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Proposed, examples(json!({
-    "proposal_id": "prop_79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
-    "status": "committed",
-    "mode": "solo",
-    "quorum_needed": 1,
-    "votes_received": 1,
-    "height": 1,
-})))]
-pub(super) struct ProposeResponse {
-    /// Proposal id: the digest of the proposal's content.
-    #[schema(value_type = ProposalIdText)]
-    proposal_id: String,
-    /// Outcome of the proposal: `committed`, `rejected` or `expired`.
-    #[schema(value_type = ProposalStatusName)]
-    status: &'static str,
-    /// Whether this node decided the proposal alone (`solo`) or with its federation (`federated`).
-    mode: FederationMode,
-    /// Number of validator votes needed to commit the proposal.
-    quorum_needed: usize,
-    /// Number of validator votes that the proposal received.
-    votes_received: usize,
-    /// Consensus height (sequence number) at which the proposal was committed; null if it was not.
-    #[schema(required)]
-    height: Option<u64>,
 }
 
 /// Proposes a pattern (a short text with an embedding) for a consensus vote.
@@ -505,7 +345,7 @@ pub(super) async fn propose(
 pub(super) fn proposal_response(record: &RecordedProposal) -> Result<ProposeResponse, ApiError> {
     let proposed = ProposeResponse {
         proposal_id: record.id().to_string(),
-        status: record.status(),
+        status: record.status().to_owned(),
         mode: record.federation_mode(),
         quorum_needed: record.quorum_needed(),
         votes_received: record.votes_received(),
@@ -570,7 +410,7 @@ pub(super) async fn find_proposal(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<String>, PathRejection>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<ProposalRecord>, ApiError> {
     let Path(id) = id?;
     let id = parse_proposal_id("id", &id)?;
     let record = app.handles.consensus.find(deadline, id).await??;
@@ -578,7 +418,7 @@ pub(super) async fn find_proposal(
         let error = format!("proposal not found: {id}");
         ApiError::new(StatusCode::NOT_FOUND, "PROPOSAL_UNKNOWN", error)
     })?;
-    Ok(Json(record.to_json()))
+    Ok(Json(into_response_type(record.to_json())?))
 }
 
 /// Query parameters for listing proposals.
@@ -607,15 +447,16 @@ pub(super) async fn list_proposals(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<ProposalsQuery>, QueryRejection>,
-) -> Result<Json<Value>, ApiError> {
+) -> Result<Json<ProposalPage>, ApiError> {
     let Query(ProposalsQuery { limit, after }) = query?;
     let limit = validate_page_size(limit, PAGE_MAX)?;
     let after = after.map(|after| parse_proposal_id("after", &after)).transpose()?;
     let page = ProposalPageRequest { limit, after };
     let records = app.handles.consensus.list(deadline, page).await??;
     let next = next_cursor(&records, limit, |last| last.id().to_string());
-    let heads: Vec<Value> = records.iter().map(RecordedProposal::summary_json).collect();
-    Ok(Json(json!({ "proposals": heads, "next": next })))
+    let proposals =
+        into_response_type(records.iter().map(RecordedProposal::summary_json).collect())?;
+    Ok(Json(ProposalPage { proposals, next }))
 }
 
 fn parse_proposal_id(name: &str, text: &str) -> Result<ProposalId, ApiError> {

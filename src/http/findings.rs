@@ -3,18 +3,16 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use bizra_hunter::{AlertSilence, AnomalyAlert, IncidentTimelineEntry};
+use bizra_api::findings::{FindingList, LastFailureExplanation, SilenceRequest};
+use bizra_hunter::{AlertSilence, AnomalyAlert};
 use bizra_os::clock;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::hunter::FindingList;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -42,14 +40,6 @@ async fn list(
     Ok(Json(app.handles.hunter.findings(deadline).await?))
 }
 
-/// Events that occurred shortly before or after the node's most recent failure, to help find the cause.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Explanation, examples(json!({ "chain": [] })))]
-struct LastFailureExplanation {
-    /// Events close in time to the failure, likely causes first; empty if nothing has failed.
-    chain: Vec<IncidentTimelineEntry>,
-}
-
 /// Lists the events around the most recent failure.
 #[utoipa::path(get, path = "/api/v1/why", responses((status = 200, body = LastFailureExplanation)))]
 async fn explain_last_failure(
@@ -57,18 +47,6 @@ async fn explain_last_failure(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<LastFailureExplanation>, ApiError> {
     Ok(Json(LastFailureExplanation { chain: app.handles.hunter.why(deadline).await? }))
-}
-
-/// Request to silence a finding (an anomaly alert) for a period.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "reason": "the laptop is on holiday", "hours": 168 })))]
-struct SilenceRequest {
-    /// Reason for silencing the alert, shown to anyone who reads it later.
-    #[schema(min_length = 1, max_length = 300)]
-    reason: String,
-    /// Duration in hours. Default: 24. Use 0 to end a silence.
-    #[schema(maximum = 65_535)]
-    hours: Option<u16>,
 }
 
 /// Silences a finding (an anomaly alert) for a period, even if it recurs.

@@ -2,15 +2,9 @@
 
 use axum::Json;
 use axum::extract::State;
-use bizra_gates::constitution::document::Enforcement;
-use bizra_gates::gate::{
-    ContentMetadata, ContentType, GateCheckReceipt, GateInput, GateVerdict, SOURCES_MAX,
-};
-use bizra_gates::profile::{Gate, GateProfile};
-use bizra_gates::score::{Score, ScoreSource};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use utoipa::ToSchema;
+use bizra_api::gates::{GatesCheckRequest, GatesCheckResponse};
+use bizra_gates::gate::{ContentMetadata, ContentType, GateInput, SOURCES_MAX};
+use bizra_gates::profile::GateProfile;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
@@ -18,7 +12,6 @@ use crate::http::body::JsonBody;
 use crate::http::constitution::parse_score;
 use crate::http::error::ApiError;
 use crate::http::identity::decode_text_or_base64_field;
-use crate::http::openapi::forms::{AnyJson, Base64Text, DigestHex, RejectCodeName};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -28,129 +21,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
         RouteTimeoutKind::Request,
         [routes!(check)],
     )]
-}
-
-/// Content to run through the gates (guardrail checks). Give exactly one of `content` and `content_b64`.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = GatesCheckRequest, examples(json!({
-    "content": "The node measures what it judges.",
-    "snr_score": 0.9,
-    "ihsan_score": 0.97,
-})))]
-pub(super) struct GatesCheckRequest {
-    /// Content to check, as text.
-    content: Option<String>,
-    /// Content as base64-encoded bytes.
-    #[schema(value_type = Option<Base64Text>)]
-    content_b64: Option<String>,
-    /// `text/plain` or `application/json`. Default: JSON if `sender_id` or `envelope_id` marks the content as an
-    /// envelope payload, otherwise text.
-    #[schema(pattern = "^(text/plain|application/json)(;.*)?$")]
-    content_type: Option<String>,
-    /// Signal-to-noise score claimed by the author. It can only lower the measured score.
-    #[schema(value_type = Option<Score>)]
-    snr_score: Option<f64>,
-    /// Ihsan (quality) score claimed by the content's author. It can only lower the measured score.
-    #[schema(value_type = Option<Score>)]
-    ihsan_score: Option<f64>,
-    /// Id of the content's sender. If set, the content is treated as the payload of a signed envelope.
-    sender_id: Option<String>,
-    /// Id of the envelope that the content comes from.
-    envelope_id: Option<String>,
-    /// Name of the gate profile, which selects the gates to run. Default: `check`.
-    #[schema(value_type = Option<GateProfile>)]
-    profile: Option<String>,
-    /// Source texts against which the content's claims are checked.
-    sources: Option<Vec<String>>,
-}
-
-/// Result of a gate check.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = GatesChecked)]
-pub(super) struct GatesCheckResponse {
-    /// Whether no strict gate rejected the content.
-    passed: bool,
-    /// Alias of `passed`, for older clients.
-    all_passed: bool,
-    /// Reason for the rejection; null if the content passed.
-    #[schema(required)]
-    reason: Option<String>,
-    /// Machine-readable rejection code of the first strict (blocking) gate that failed.
-    #[schema(value_type = Option<RejectCodeName>, required)]
-    code: Option<&'static str>,
-    /// Warnings from advisory gates.
-    warnings: Vec<String>,
-    /// Gate profile that selected the gates that ran.
-    profile: GateProfile,
-    /// Result of each gate, in order.
-    results: Vec<SingleGateResult>,
-    /// Digest of the constitution (the gate policy file) that was applied.
-    #[schema(value_type = DigestHex)]
-    constitution_digest: String,
-}
-
-/// Result of one gate.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = GateResult)]
-pub(super) struct SingleGateResult {
-    /// Gate name.
-    gate: Gate,
-    /// Whether the content passed this gate.
-    passed: bool,
-    /// Reject code, if the content did not pass.
-    #[schema(value_type = Option<RejectCodeName>, required)]
-    code: Option<&'static str>,
-    /// Score that this gate compared with its threshold.
-    #[schema(required)]
-    score: Option<Score>,
-    /// Threshold that this gate compared the score with.
-    #[schema(required)]
-    threshold: Option<Score>,
-    /// Origin of the gate's score, such as measured by the node or claimed by the caller.
-    source: ScoreSource,
-    /// Enforcement level, which determines the effect of a failure.
-    enforcement: Enforcement,
-    /// Name of the scorer that measured the score.
-    #[schema(required, example = "snr-text")]
-    scorer: Option<&'static str>,
-    /// Version of the scorer.
-    #[schema(required, example = "1.0.0")]
-    version: Option<&'static str>,
-    /// Details that explain the gate's verdict. Never includes the checked content.
-    #[schema(value_type = Option<AnyJson>, required)]
-    evidence: Option<Value>,
-    /// Evaluation time, in microseconds.
-    duration_us: u64,
-}
-
-impl From<GateCheckReceipt> for GatesCheckResponse {
-    fn from(receipt: GateCheckReceipt) -> Self {
-        let result = |(index, verdict): (usize, &GateVerdict)| SingleGateResult {
-            gate: verdict.gate,
-            passed: verdict.passed,
-            code: verdict.code.map(|code| code.as_str()),
-            score: verdict.score,
-            threshold: verdict.threshold,
-            source: verdict.source,
-            enforcement: verdict.enforcement,
-            scorer: verdict.scorer_name_and_version().map(|(scorer, _)| scorer),
-            version: verdict.scorer_name_and_version().map(|(_, version)| version),
-            evidence: verdict.evidence.as_ref().map(|it| json!(it)),
-            duration_us: receipt
-                .gate_duration(index)
-                .map_or(0, |took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
-        };
-        Self {
-            passed: receipt.passed(),
-            all_passed: receipt.passed(),
-            reason: receipt.rejection_reason(),
-            code: receipt.rejection_code().map(|code| code.as_str()),
-            warnings: receipt.warnings(),
-            profile: receipt.profile(),
-            results: receipt.verdicts().iter().enumerate().map(result).collect(),
-            constitution_digest: receipt.constitution_digest().to_string(),
-        }
-    }
 }
 
 /// Runs the gates on the given content.

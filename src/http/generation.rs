@@ -2,6 +2,7 @@
 
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
+use bizra_api::preferences::AppliedPreferences;
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceError, ModelLoadOptions};
@@ -17,9 +18,8 @@ use crate::http::app::{AppState, ClientTimeout, IdentifiedClient, RequestDeadlin
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::history::UnreadableContentSubstitutions;
 use crate::http::openai::models::AUTO;
-use crate::http::preferences::{self, AppliedPreferences};
 use crate::http::request_id::{RequestId, random_bytes};
-use crate::http::{stream, tool_loop};
+use crate::http::{preferences, stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::SealedAnswer;
 

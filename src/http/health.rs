@@ -6,24 +6,22 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_api::actors::ActorState;
+use bizra_api::health::{Health, ProbeResponse};
 use bizra_domain::inference::route::find_model;
 use bizra_gates::constitution::document::Enforcement;
 use bizra_proof::json::JsonText;
-use serde::Serialize;
-use serde_json::{Map, json};
+use serde_json::Map;
 use tokio::time::Instant;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::actors::visit_actors;
 use crate::http::app::{AppState, MaySeeDiagnostics};
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::ActorStateName;
-use crate::http::openapi::shapes::ProbeResponse;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::shared::SingleFlight;
 use crate::messages::addr::{CallError, Deadline};
-use crate::messages::supervisor::{ActorInfo, ActorState};
+use crate::messages::supervisor::ActorInfo;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -50,42 +48,6 @@ const SNAPSHOT_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Generic message that replaces the reason for a failed health check if a remote caller lacks the node's bearer token.
 const REDACTED_REASON: &str = "the node is unavailable; send the node's token to see the reason";
-
-/// Health report of the node.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(examples(json!({
-    "status": "healthy",
-    "version": "0.1.0",
-    "uptime_seconds": 12.5,
-    "requests_served": 3,
-    "requests_failed": 0,
-    "actors": { "identity": "running" },
-    "inference_ready": true,
-    "reason": null,
-})))]
-pub(super) struct Health {
-    /// `healthy`, or `degraded` if a component is not working. `unhealthy` comes with status 503.
-    #[schema(pattern = "^(healthy|degraded|unhealthy)$")]
-    status: &'static str,
-    /// The node's version.
-    version: &'static str,
-    /// Seconds since the node started.
-    #[schema(minimum = 0)]
-    uptime_seconds: f64,
-    /// Requests served since the node started.
-    requests_served: u64,
-    /// Requests that failed with a 5xx status since the node started.
-    requests_failed: u64,
-    /// State of each actor, by name. At most 100 ms old, like `status` and `inference_ready`.
-    #[schema(value_type = BTreeMap<String, ActorStateName>)]
-    actors: JsonText,
-    /// Whether a prompt would be answered now.
-    inference_ready: bool,
-    /// Reason why the node is unhealthy, unless the only cause is a missing actor or backend. Always null for remote
-    /// callers without the token.
-    #[schema(required)]
-    reason: Option<String>,
-}
 
 /// Overall health, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -255,8 +217,8 @@ pub(super) async fn health(
     let seen = HealthSnapshot::cached_or_capture(&app).await;
     let sight = &seen.1;
     let health = Health {
-        status: sight.condition.as_str(),
-        version: env!("CARGO_PKG_VERSION"),
+        status: sight.condition.as_str().to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_seconds: app.started.elapsed().as_secs_f64(),
         requests_served: app.metrics.requests_served(),
         requests_failed: app.metrics.server_error_count(),
@@ -281,8 +243,8 @@ fn unhealthy_error(health: &Health) -> ApiError {
 
 /// Reports whether the process is alive (liveness probe).
 #[utoipa::path(get, path = "/livez", responses((status = 200, body = ProbeResponse)))]
-pub(super) async fn liveness_probe() -> Json<serde_json::Value> {
-    Json(json!({ "status": "alive" }))
+pub(super) async fn liveness_probe() -> Json<ProbeResponse> {
+    Json(ProbeResponse { status: "alive".to_owned() })
 }
 
 /// Reports whether the node is ready for requests (readiness probe).
@@ -293,13 +255,13 @@ pub(super) async fn liveness_probe() -> Json<serde_json::Value> {
 pub(super) async fn readiness_probe(
     State(app): State<AppState>,
     MaySeeDiagnostics(may_know): MaySeeDiagnostics,
-) -> Result<Json<serde_json::Value>, ApiError> {
+) -> Result<Json<ProbeResponse>, ApiError> {
     let refused = |reason: String| Err(ApiError::unavailable("NOT_READY", reason));
     if app.readiness.is_draining() {
         return refused("the node is shutting down".to_owned());
     }
     match &HealthSnapshot::cached_or_capture(&app).await.1.not_ready_reason {
-        None => Ok(Json(json!({ "status": "ready" }))),
+        None => Ok(Json(ProbeResponse { status: "ready".to_owned() })),
         Some(reason) if may_know => refused(reason.clone()),
         Some(_) => refused(REDACTED_REASON.to_owned()),
     }

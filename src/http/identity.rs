@@ -4,6 +4,11 @@
 use axum::Json;
 use axum::extract::State;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_api::identity::{
+    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, IdentityWithRotation,
+    KeystoreResponse, MessageSignature, RotateIdentityRequest, SignRequest, SignatureVerdict,
+    SignatureVerifyRequest,
+};
 use bizra_os::clock;
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
@@ -11,16 +16,11 @@ use bizra_proof::identity::{
 };
 use bytes::Bytes;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::body::{JsonBody, OptionalBody};
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::{Base64Text, LabelText, NodeIdHex, PublicKeyHex, SignatureHex};
-use crate::http::openapi::shapes::RotationRecord;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 
@@ -41,65 +41,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Options for a new signing key.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(as = IdentityGenerateRequest, examples(json!({ "label": "laptop", "activate": false })))]
-pub(super) struct IdentityGenerateRequest {
-    /// Optional label for the key.
-    #[schema(value_type = Option<LabelText>)]
-    label: Option<String>,
-    /// Whether the new key becomes the active signing key. Default: true.
-    #[schema(default = true)]
-    activate: Option<bool>,
-}
-
-/// Public information about one of the node's Ed25519 signing keys. The secret key stays on the node.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Identity)]
-pub(super) struct IdentityResponse {
-    /// Node id derived from the key.
-    #[schema(value_type = NodeIdHex)]
-    node_id: String,
-    /// Ed25519 public key.
-    #[schema(value_type = PublicKeyHex)]
-    public_key: String,
-    /// Label given by the owner.
-    #[schema(value_type = Option<LabelText>, required)]
-    label: Option<String>,
-    /// Whether this is the active signing key.
-    active: bool,
-}
-
-impl From<IdentityInfo> for IdentityResponse {
-    fn from(info: IdentityInfo) -> Self {
-        Self {
-            node_id: info.node_id.to_hex(),
-            public_key: info.public_key.to_hex(),
-            label: info.label,
-            active: info.is_active,
-        }
-    }
-}
-
-/// A signing key of the node, with the record of its rotation.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = IdentityRecorded)]
-pub(super) struct IdentityWithRotation {
-    #[serde(flatten)]
-    identity: IdentityResponse,
-    /// Rotation record; null if the key neither replaced another nor was replaced.
-    #[schema(value_type = Option<RotationRecord>, required)]
-    rotation: Option<Value>,
-}
-
-/// All signing keys in the node's keystore.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Keystore)]
-pub(super) struct KeystoreResponse {
-    /// Signing keys, the active one first.
-    identities: Vec<IdentityWithRotation>,
-}
-
 /// Lists the node's identities (Ed25519 signing keys).
 ///
 /// Returns labels, public keys and rotation records. Nothing in the response is secret.
@@ -114,15 +55,6 @@ pub(super) async fn list(
         identity: info.into(),
     };
     Ok(Json(KeystoreResponse { identities: all.into_iter().map(recorded).collect() }))
-}
-
-/// Request to make a key in the keystore the node's active signing key.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = ActivateRequest, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
-pub(super) struct ActivateIdentityRequest {
-    /// Node id derived from the signing key to activate.
-    #[schema(value_type = NodeIdHex)]
-    node_id: String,
 }
 
 /// Makes another key the active signing key.
@@ -145,15 +77,6 @@ pub(super) async fn activate(
         ApiError::bad_request("INVALID_NODE_ID", error.to_string()).with_details("$.node_id")
     })?;
     Ok(Json(app.handles.identity.activate(deadline, id).await??.into()))
-}
-
-/// Options for a key rotation.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(as = RotateRequest, examples(json!({ "label": "laptop, since 2026" })))]
-pub(super) struct RotateIdentityRequest {
-    /// Label for the new key. Default: the label of the old key.
-    #[schema(value_type = Option<LabelText>)]
-    label: Option<String>,
 }
 
 /// Rotates the active signing key.
@@ -202,36 +125,6 @@ pub(super) async fn generate(
     ))
 }
 
-/// The message to sign. Give exactly one of `message` and `message_b64`.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "message": "hello" })))]
-pub(super) struct SignRequest {
-    /// Message as text.
-    message: Option<String>,
-    /// Message as base64-encoded bytes.
-    #[schema(value_type = Option<Base64Text>)]
-    message_b64: Option<String>,
-    /// Whether to sign `bizra-message-v1:` followed by the message, which standard Ed25519 tools can verify, instead of
-    /// the message's digest, which older nodes expect. Default: false.
-    raw: Option<bool>,
-}
-
-/// A signature and its signer.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Signature)]
-pub(super) struct MessageSignature {
-    /// Ed25519 signature over the 64 hex digits of the message's domain-separated digest (BLAKE3 of `bizra-pci-v1:` and
-    /// the message); with `raw`, over `bizra-message-v1:` and the message.
-    #[schema(value_type = SignatureHex)]
-    signature: String,
-    /// Public key that verifies the signature.
-    #[schema(value_type = PublicKeyHex)]
-    public_key: String,
-    /// Id of the node that owns the key.
-    #[schema(value_type = NodeIdHex)]
-    node_id: String,
-}
-
 /// Signs a message.
 ///
 /// Uses the active key. The signature is domain-separated, so it is never valid as an envelope signature.
@@ -271,37 +164,6 @@ pub(super) async fn sign_with_active_key(
 ) -> Result<SignatureWithSigner, ApiError> {
     let mut signed = app.handles.identity.sign(deadline, purpose, vec![message]).await??;
     signed.pop().ok_or_else(|| ApiError::internal("the identity actor returned no signature"))
-}
-
-/// A signature to verify. Give exactly one of `message` and `message_b64`.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = VerifyRequest, examples(json!({
-    "message": "hello",
-    "signature": "5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d\
-                  5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d5d",
-    "public_key": "2152f8d19b791d24453242e15f2eab6cb7cffa7b6a5ed30097960e069881db12",
-})))]
-pub(super) struct SignatureVerifyRequest {
-    /// Message as text.
-    message: Option<String>,
-    /// Message as base64-encoded bytes.
-    #[schema(value_type = Option<Base64Text>)]
-    message_b64: Option<String>,
-    /// Signature as 128 lower-case hex digits; anything else is invalid.
-    signature: String,
-    /// Public key as 64 lower-case hex digits; anything else is invalid.
-    public_key: String,
-}
-
-/// Result of a signature verification. A malformed key or signature counts as invalid.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = SignatureVerdict, examples(json!({ "valid": true, "reason": null })))]
-pub(super) struct SignatureVerdict {
-    /// Whether the key signed the message.
-    valid: bool,
-    /// Reason why the signature is invalid; null if it is valid.
-    #[schema(required)]
-    reason: Option<String>,
 }
 
 /// Verifies a signature.

@@ -1,22 +1,21 @@
 //! Native inference endpoints: generation, model listing and tier recommendation.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
 use axum::extract::State;
 use axum::response::Response;
-use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::request::{MODEL_CHARS_MAX, RawInferenceRequest};
-use bizra_domain::inference::{InferenceRequest, ModelInfo, Tier};
+use bizra_api::inference::{
+    DiscoveredModel, DiscoveredModelList, GateScores, GeneratedAnswer, InferenceGenerateRequest,
+    PromptWithRoutingOptions, RecommendTierRequest, RecommendTierResponse, TextDeltaEvent,
+};
+use bizra_api::parameters::GenerationParameters;
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_gates::profile::Gate;
 use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
-use bizra_proof::question::Salt;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
@@ -27,12 +26,7 @@ use crate::http::generation::{
     sse_event,
 };
 use crate::http::openapi::events;
-use crate::http::openapi::forms::{
-    AnyJson, EpochMs, FinishReasonName, MaxTokens, RequestIdText, SubjectText, TierName,
-};
-use crate::http::openapi::shapes::EnvelopeSchema;
-use crate::http::parameters::GenerationParameters;
-use crate::http::preferences::AppliedPreferences;
+use crate::http::parameters::GenerationParametersExt;
 use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -58,118 +52,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// A prompt with its generation parameters.
-#[derive(Debug, ToSchema)]
-#[schema(as = InferenceGenerateRequest)]
-#[expect(dead_code, reason = "schema-only type; its parts are deserialized separately")]
-pub(super) struct InferenceGenerateRequest {
-    /// Prompt and routing options.
-    #[serde(flatten)]
-    prompt: PromptWithRoutingOptions,
-    /// Sampling and output parameters.
-    #[serde(flatten)]
-    generation: GenerationParameters,
-}
-
-/// A prompt with its routing options.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
-#[schema(as = InferencePrompt, examples(json!({ "prompt": "The function returns" })))]
-pub(super) struct PromptWithRoutingOptions {
-    /// Prompt text; must not be blank. The combined length of `prompt` and `system` is limited.
-    #[schema(pattern = "\\S")]
-    prompt: String,
-    /// System prompt.
-    system: Option<String>,
-    /// Subject (user name) whose stored preferences are appended to `system`. Default: none.
-    #[schema(value_type = Option<SubjectText>)]
-    preferences_of: Option<String>,
-    /// Backend tier to run on (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's
-    /// estimated complexity.
-    #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
-                        [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
-    tier: Option<String>,
-    /// Model name, as in `inference/models`. Default: any model.
-    #[schema(
-        min_length = 1,
-        pattern = "^[^\\u0000-\\u001f\\u007f-\\u009f]+$",
-        extensions(("maxLength" = json!(MODEL_CHARS_MAX)))
-    )]
-    model: Option<String>,
-    /// Restricts the request to one backend, given by name or by a member's node id. Default: any backend.
-    backend: Option<String>,
-    /// Whether to stream the text as server-sent events.
-    #[schema(default = false)]
-    stream: Option<bool>,
-}
-
-/// A generated answer with its signed envelope.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Generated)]
-pub(super) struct GeneratedAnswer {
-    /// Id of the request.
-    #[schema(value_type = RequestIdText)]
-    pub(super) request_id: String,
-    /// Generated text, without the prompt or the stop sequence.
-    #[schema(example = " the number of bytes.")]
-    pub(super) text: String,
-    /// Reasoning before the text; absent if the model returned none separately.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    #[schema(required = false)]
-    pub(super) reasoning: String,
-    /// Name of the model that generated the text.
-    #[schema(example = "bizra-demo")]
-    pub(super) model: String,
-    /// Model name that the model server reported in its response; present only if it differs from `model`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) served_model: Option<String>,
-    /// Tier that served the request.
-    #[schema(value_type = TierName)]
-    pub(super) tier: &'static str,
-    /// Requested tier; null if none was requested.
-    #[schema(value_type = Option<TierName>, required)]
-    pub(super) requested_tier: Option<&'static str>,
-    /// Whether a lower tier than the requested one served the request.
-    pub(super) degraded: bool,
-    /// The backends that were tried, in order.
-    pub(super) attempts: Vec<BackendAttemptSummary>,
-    /// Number of prompt tokens.
-    pub(super) prompt_tokens: usize,
-    /// Number of generated tokens.
-    pub(super) completion_tokens: usize,
-    /// Whether the token counts are estimates.
-    pub(super) tokens_estimated: bool,
-    /// Reason why generation stopped.
-    #[schema(value_type = FinishReasonName)]
-    pub(super) finish_reason: &'static str,
-    /// Total duration, in milliseconds.
-    #[schema(minimum = 0)]
-    pub(super) duration_ms: f64,
-    /// Time spent queued for busy backends, in milliseconds.
-    #[schema(minimum = 0)]
-    pub(super) queue_ms: f64,
-    /// Time to first token, in milliseconds.
-    #[schema(minimum = 0)]
-    pub(super) ttft_ms: f64,
-    /// Generated tokens per second.
-    #[schema(minimum = 0)]
-    pub(super) tokens_per_second: f64,
-    /// Preferences passed to the model; null unless requested. They are part of the system prompt, whose hash is in the
-    /// envelope.
-    #[schema(required)]
-    pub(super) preferences: Option<AppliedPreferences>,
-    /// Scores of the failed gates and of the moderation model, by checked part (such as `input`) and gate. Not covered by
-    /// the signature; absent if there are none.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[schema(value_type = AnyJson, required = false)]
-    pub(super) scores: GateScores,
-    /// Salt of the envelope's `prompt_hash`. Anyone with the salt can test a guessed prompt against that hash.
-    #[schema(value_type = Salt)]
-    pub(super) salt: Option<Salt>,
-    /// Signed envelope of the answer.
-    #[schema(value_type = EnvelopeSchema)]
-    pub(super) envelope: JsonText,
-}
-
 /// Collects the gate scores to include in a response: those of the gates that failed, and always that of the moderation
 /// model. Keyed by the checked text (such as `input`), then by gate name.
 fn gate_scores_for_response(receipts: &[(&'static str, GateCheckReceipt)]) -> GateScores {
@@ -178,15 +60,15 @@ fn gate_scores_for_response(receipts: &[(&'static str, GateCheckReceipt)]) -> Ga
         for verdict in receipt.verdicts().iter().filter(|it| !it.passed || it.gate == Gate::Meaning)
         {
             if let Some(score) = verdict.score {
-                scores.entry(part).or_default().insert(verdict.gate.as_str(), score.value());
+                scores
+                    .entry((*part).to_owned())
+                    .or_default()
+                    .insert(verdict.gate.as_str().to_owned(), score.value());
             }
         }
     }
     scores
 }
-
-/// Scores (0 to 1) of guardrail checks, keyed by the checked text (such as `input` or `output`), then by gate name.
-pub(super) type GateScores = BTreeMap<&'static str, BTreeMap<&'static str, f64>>;
 
 impl From<AnswerWithRequestChanges> for GeneratedAnswer {
     fn from(AnswerWithRequestChanges { answer, edits }: AnswerWithRequestChanges) -> Self {
@@ -199,14 +81,14 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             reasoning: generated.reasoning,
             model: generated.model,
             served_model: generated.served_model,
-            tier: answer.tier.as_str(),
-            requested_tier: answer.requested_tier.map(Tier::as_str),
+            tier: answer.tier.as_str().to_owned(),
+            requested_tier: answer.requested_tier.map(|tier| tier.as_str().to_owned()),
             degraded: answer.is_degraded,
             attempts: answer.attempts.iter().map(BackendAttemptSummary::from).collect(),
             prompt_tokens: generated.prompt_tokens,
             completion_tokens: generated.completion_tokens,
             tokens_estimated: generated.is_estimated,
-            finish_reason: generated.finish_reason.as_str(),
+            finish_reason: generated.finish_reason.as_str().to_owned(),
             duration_ms: duration_to_ms(answer.elapsed),
             queue_ms: duration_to_ms(answer.queued),
             ttft_ms: duration_to_ms(generated.time_to_first_token),
@@ -288,7 +170,7 @@ impl ResponseEncoder for NativeApiEncoder {
     }
 
     fn text_delta(&mut self, text: String) -> String {
-        sse_event(Some("token"), &json!({ "text": text }))
+        sse_event(Some("token"), &TextDeltaEvent { text })
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
@@ -303,95 +185,6 @@ impl ResponseEncoder for NativeApiEncoder {
 /// Converts a duration to milliseconds, rounded to the microsecond.
 fn duration_to_ms(duration: std::time::Duration) -> f64 {
     (duration.as_secs_f64() * 1e6).round() / 1e3
-}
-
-/// The models discovered on the backends.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Models)]
-pub(super) struct DiscoveredModelList {
-    /// Models, grouped by backend.
-    models: Vec<DiscoveredModel>,
-}
-
-/// A model discovered on a backend. Values that the backend does not report are `null`.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Model, examples(json!({
-    "name": "bizra-demo",
-    "tier": "Edge",
-    "backend": "edge",
-    "parameters": 2_400_000,
-    "quantization": "Q8_0",
-    "context_length": 512,
-    "available": true,
-    "loaded": true,
-    "calls_tools": false,
-    "reads_images": false,
-    "decides": false,
-    "capabilities": ["completion"],
-    "expires": null,
-    "last_seen": 1_767_225_600_123_u64,
-    "note": "a demo: it knows nothing",
-})))]
-pub(super) struct DiscoveredModel {
-    /// Model name.
-    name: String,
-    /// Tier that the model runs on.
-    #[schema(value_type = TierName)]
-    tier: &'static str,
-    /// Name of the backend that serves the model.
-    backend: String,
-    /// Parameter count.
-    #[schema(required)]
-    parameters: Option<u64>,
-    /// Quantization of the weights, such as `Q8_0`.
-    #[schema(required)]
-    quantization: Option<String>,
-    /// Context window in tokens, covering prompt and answer.
-    #[schema(required)]
-    context_length: Option<usize>,
-    /// Whether the model can serve requests now.
-    available: bool,
-    /// Whether the model is loaded in memory.
-    loaded: bool,
-    /// Whether the model supports tool calls, according to its backend.
-    calls_tools: bool,
-    /// Whether the model accepts images, according to its backend.
-    reads_images: bool,
-    /// Whether this is a decision model (a classifier for `/v1/systemone`), according to its backend.
-    decides: bool,
-    /// Any of `completion`, `tools`, `vision`, `insert`, `embedding`, `rerank` and `decision`.
-    capabilities: Vec<&'static str>,
-    /// Time at which the model is unloaded unless it is used again; `null` if it is not loaded or stays loaded.
-    #[schema(required, value_type = Option<EpochMs>)]
-    expires: Option<u64>,
-    /// Time at which the backend last reported the model.
-    #[schema(value_type = EpochMs)]
-    last_seen: u64,
-    /// Additional information, such as the reason why the model is unavailable.
-    #[schema(required)]
-    note: Option<String>,
-}
-
-impl From<ModelInfo> for DiscoveredModel {
-    fn from(model: ModelInfo) -> Self {
-        Self {
-            capabilities: model.capabilities(),
-            expires: model.footprint.expires_ms,
-            name: model.name,
-            tier: model.tier.as_str(),
-            backend: model.backend,
-            parameters: model.parameters,
-            quantization: model.quantization,
-            context_length: model.context_length,
-            available: model.is_available,
-            loaded: model.is_loaded,
-            calls_tools: model.calls_tools,
-            reads_images: model.reads_images,
-            decides: model.forms.contains(&InferenceRequestKind::Decision),
-            last_seen: model.last_seen_ms,
-            note: model.note,
-        }
-    }
 }
 
 /// Lists the models.
@@ -411,43 +204,6 @@ pub(super) async fn models(
     Ok(Json(DiscoveredModelList {
         models: models.into_iter().map(DiscoveredModel::from).collect(),
     }))
-}
-
-/// Request to recommend a backend tier (`edge`, `local` or `pool`) for a prompt.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = TierRequest, examples(json!({ "prompt": "Prove that there are infinitely many primes." })))]
-pub(super) struct RecommendTierRequest {
-    /// Prompt text; must not be blank.
-    #[schema(pattern = "\\S")]
-    prompt: String,
-    /// Maximum number of tokens to generate.
-    #[schema(value_type = Option<MaxTokens>)]
-    max_tokens: Option<i64>,
-    /// Whether latency matters more than quality. Default: false.
-    #[schema(default = false)]
-    latency_sensitive: Option<bool>,
-}
-
-/// A tier recommendation for a prompt.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Recommended, examples(json!({
-    "recommended_tier": "Local",
-    "complexity": "complex",
-    "reasoning": "asks for a proof",
-    "available": ["Edge"],
-})))]
-pub(super) struct RecommendTierResponse {
-    /// Recommended tier.
-    #[schema(value_type = TierName)]
-    recommended_tier: &'static str,
-    /// Estimated complexity of the prompt.
-    #[schema(pattern = "^(simple|medium|complex|expert)$")]
-    complexity: &'static str,
-    /// Reason for the recommendation.
-    reasoning: String,
-    /// Tiers that could serve the prompt now.
-    #[schema(value_type = Vec<TierName>)]
-    available: Vec<&'static str>,
 }
 
 /// Recommends a backend tier (`edge`, `local` or `pool`) for a prompt.
@@ -476,10 +232,14 @@ pub(super) async fn recommend_tier(
         .recommend(deadline, prompt, max_tokens, request.latency_sensitive.unwrap_or(false))
         .await?;
     Ok(Json(RecommendTierResponse {
-        recommended_tier: recommendation.tier.as_str(),
-        complexity: recommendation.complexity,
+        recommended_tier: recommendation.tier.as_str().to_owned(),
+        complexity: recommendation.complexity.to_owned(),
         reasoning: recommendation.reasoning,
-        available: recommendation.available.into_iter().map(Tier::as_str).collect(),
+        available: recommendation
+            .available
+            .into_iter()
+            .map(|tier| tier.as_str().to_owned())
+            .collect(),
     }))
 }
 

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use bizra_api::parameters::GenerationParameters;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_proof::envelope::EnvelopeId;
@@ -19,7 +20,7 @@ use crate::http::generation::{
     sse_event,
 };
 use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
-use crate::http::parameters::GenerationParameters;
+use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Parameters that llama.cpp's editor plugins always send and that the node ignores. The response lists those that were

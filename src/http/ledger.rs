@@ -3,19 +3,20 @@
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_api::ledger::{
+    ApiKeyList, ApiKeyStatus, CreatedApiKey, MemberUsageBalances, UsageReport,
+};
 use bizra_domain::ledger::{ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS};
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::messages::ledger::{
-    ApiKeyStatus, CreatedApiKey, MemberBalance, UsageLedgerError, UsageReport,
-};
+use crate::messages::ledger::UsageLedgerError;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -43,14 +44,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             ],
         ),
     ]
-}
-
-/// The API keys of a node.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = KeyList, examples(json!({ "keys": [] })))]
-struct ApiKeyList {
-    /// API keys, at most 4,096.
-    keys: Vec<ApiKeyStatus>,
 }
 
 /// Lists the API keys, without their secrets.
@@ -190,14 +183,6 @@ async fn usage_report(
         ));
     }
     Ok(Json(app.handles.ledger.usage(deadline, days).await??))
-}
-
-/// Tokens of inference that this node and each other federation member have served for each other.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PoolBalance, examples(json!({ "members": [] })))]
-struct MemberUsageBalances {
-    /// Tokens served to and received from each other member.
-    members: Vec<MemberBalance>,
 }
 
 /// Returns the usage that this node and each member have served for each other.

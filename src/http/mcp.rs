@@ -3,6 +3,7 @@
 
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::request::RawInferenceRequest;
 use hyper::{HeaderMap, StatusCode};
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,6 @@ use utoipa_axum::routes;
 use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::generation::GenerationRequestContext;
-use crate::http::openapi::forms::AnyJson;
 use crate::http::request_log::PreserveErrorBody;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::agents::ToolResult;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use bizra_api::actors::ActorState;
 use bytes::Bytes;
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, CONTENT_TYPE};
@@ -15,7 +16,6 @@ use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::shared::SingleFlight;
 use crate::messages::addr::Deadline;
-use crate::messages::supervisor::ActorState;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![route_group(

@@ -3,13 +3,13 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use bizra_domain::model_store::ModelName;
-use bizra_domain::model_store::listing::{
-    FileIntegrityStatus, ModelIntegrityReport, ModelStoreListing,
+use bizra_api::models::{
+    ModelPullRequest, ModelVerificationReport, ModelVerifyRequest, RemoveModelRequest,
+    RemoveModelResponse,
 };
+use bizra_domain::model_store::ModelName;
+use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing};
 use bizra_domain::model_store::pulls::PullInfo;
-use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
@@ -43,17 +43,6 @@ pub(super) async fn list(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<ModelStoreListing>, ApiError> {
     Ok(Json(app.handles.models.list(deadline).await??))
-}
-
-/// The model to pull.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = ModelPullRequest, examples(json!({ "name": "smollm2-135m-instruct" })))]
-pub(super) struct ModelPullRequest {
-    /// Model to download: `hf.co/OWNER/REPO[:QUANT]`, or a name from the node's model catalogue.
-    #[schema(value_type = ModelName)]
-    name: String,
-    /// Name or node id of a federation member to copy the model from, instead of Hugging Face.
-    from: Option<String>,
 }
 
 /// Pulls a model to this machine.
@@ -120,33 +109,6 @@ pub(super) async fn cancel_pull(
     Ok(Json(app.handles.models.cancel(deadline, id).await??))
 }
 
-/// The models to verify.
-#[derive(Debug, Default, Deserialize, ToSchema)]
-#[schema(as = ModelVerifyRequest, examples(json!({ "name": "smollm2-135m-instruct" })))]
-pub(super) struct ModelVerifyRequest {
-    /// Name of the model to verify. Default: all installed models.
-    #[serde(default)]
-    #[schema(value_type = Option<ModelName>)]
-    name: Option<String>,
-}
-
-/// Results of a model verification.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ModelsFound, examples(json!({
-    "ok": true,
-    "models": [{
-        "name": "smollm2-135m-instruct",
-        "sha256": "74a4da8c9fdbcd15bd1f6d01d621410d31c6fc00986f5eb687824e7b93d7a9db",
-        "condition": "ok",
-    }],
-})))]
-pub(super) struct ModelVerificationReport {
-    /// Whether no model is damaged or missing.
-    ok: bool,
-    /// Result for each verified model.
-    models: Vec<ModelIntegrityReport>,
-}
-
 /// Verifies the checksums of installed models.
 ///
 /// Hashes the whole files within the request timeout. `bizra models verify` on the node's machine has no such limit.
@@ -168,35 +130,6 @@ pub(super) async fn verify(
     let models = app.handles.models.verify(deadline, name).await??;
     let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
     Ok(Json(ModelVerificationReport { ok, models }))
-}
-
-/// The model to remove.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = ModelRemoveRequest,
-    examples(json!({ "name": "smollm2-135m-instruct", "force": false })))]
-pub(super) struct RemoveModelRequest {
-    /// Model name.
-    #[schema(value_type = ModelName)]
-    name: String,
-    /// Whether to remove the model even while a process is using it. Default: false.
-    #[serde(default)]
-    force: bool,
-}
-
-/// Result of removing a model.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = ModelRemoved, examples(json!({
-    "name": "smollm2-135m-instruct",
-    "removed": true,
-    "bytes_freed": 491_400_032,
-})))]
-pub(super) struct RemoveModelResponse {
-    /// Name of the removed model.
-    name: ModelName,
-    /// Confirms that the model was removed; always true.
-    removed: bool,
-    /// Disk space freed, in bytes; 0 while another name or a process still references the file.
-    bytes_freed: u64,
 }
 
 /// Removes a model, or its partial download, from this machine.

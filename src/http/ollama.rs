@@ -9,6 +9,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
+use bizra_api::agents::OpenAiFunction;
+use bizra_api::parameters::GenerationParameters;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
 use bizra_domain::inference::request::{RawInferenceRequest, validate_logprobs};
@@ -48,9 +51,7 @@ use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbeddingOptions, p
 use crate::http::openai::logprobs::{ChatLogprobOptions, logprob_entries as listed_logprobs};
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionResponseFields;
-use crate::http::openai::tools::OpenAiFunction;
-use crate::http::openapi::forms::AnyJson;
-use crate::http::parameters::GenerationParameters;
+use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 

@@ -5,7 +5,7 @@
 //! completion ID also contains the hex digits of the envelope ID.
 
 use axum::response::Response;
-pub(super) use parameters::CHOICES_MAX;
+use bizra_api::parameters::GenerationParameters;
 use serde_json::Value;
 use utoipa_axum::routes;
 
@@ -22,8 +22,10 @@ use crate::http::openai::prompt::{
 use crate::http::openai::shape::{ChatCompletion, CompletionEndpoint, TextCompletion};
 use crate::http::openai::tools::OpenAiToolOptions;
 use crate::http::openapi::events;
-use crate::http::parameters::GenerationParameters;
+use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+
+pub(super) use parameters::CHOICES_MAX;
 
 pub(super) mod chunks;
 pub(super) mod embeddings;

@@ -2,20 +2,23 @@
 //!
 //! Routes contribute their handler descriptions (`#[utoipa::path]`) and types (`ToSchema`). `complete` adds the
 //! security requirements and common errors that follow from a route's access class and body; `bounds` adds configurable
-//! limits. `shapes` and `proposals` describe JSON that is built elsewhere, and `forms` has shared scalar schemas.
+//! limits. The types of the native API are in `bizra_api`; `shapes` and `events` describe those of the compatible APIs.
 
 mod bounds;
 mod choices;
 mod complete;
 pub(super) mod events;
 pub(super) mod forms;
-pub(super) mod proposals;
 pub(super) mod shapes;
 
+use bizra_api::error::ErrorBody;
+use bizra_api::inference::TextDeltaEvent;
+use bizra_api::schema::{AnyJson, LogTilePath};
 use serde_json::Value;
 use utoipa::OpenApi;
 
 use crate::http::limits::HttpLimits;
+use crate::http::openai::chunks;
 use crate::http::router;
 
 /// Base OpenAPI document, to which the routes are added. Lists the schemas that no route references directly.
@@ -28,17 +31,17 @@ use crate::http::router;
     ),
     servers((url = "/", description = "This node.")),
     components(schemas(
-        shapes::ErrorSchema, bizra_proof::answer::AnswerPayload,
+        ErrorBody, bizra_proof::answer::AnswerPayload,
         shapes::OpenAiError,
         shapes::AnthropicError,
         shapes::OllamaError,
-        forms::AnyJson,
+        AnyJson,
         forms::DocsFileName,
-        forms::LogTilePath,
+        LogTilePath,
         forms::UiFileName,
-        events::TextDeltaEvent,
-        crate::http::openai::chunks::ChatCompletionChunk,
-        crate::http::openai::chunks::TextCompletionChunk,
+        TextDeltaEvent,
+        chunks::ChatCompletionChunk,
+        chunks::TextCompletionChunk,
     )),
 )]
 struct BaseOpenApiDocument;

@@ -2,138 +2,32 @@
 
 use std::collections::BTreeMap;
 
-use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
+use bizra_api::parameters::{GenerationParameters, ResponseFormat, StopStrings};
+use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::StructuredOutputFormat;
-use bizra_proof::json::INTEGER_MAX;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 
 use crate::http::body::deserialize_value;
 use crate::http::error::{ApiError, invalid_field};
-use crate::http::openai::parameters::BizraRequestExtensions;
-use crate::http::openapi::forms::{
-    AnyJson, EffortName, LogitBiases, MaxTokens, StopSequencesSchema,
-};
 
-/// Sampling and output parameters. `null` is the same as absent.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
-#[schema(examples(json!({ "max_tokens": 16, "temperature": 0.0 })))]
-pub(super) struct GenerationParameters {
-    /// Maximum tokens to generate; must not be 0. A negative or too large value means as many as fit.
-    #[schema(value_type = Option<MaxTokens>)]
-    max_tokens: Option<i64>,
-    /// OpenAI's newer name for `max_tokens`.
-    #[schema(value_type = Option<MaxTokens>)]
-    max_completion_tokens: Option<i64>,
-    /// Sampling temperature; 0 is greedy.
-    #[schema(minimum = 0, maximum = 2)]
-    temperature: Option<f64>,
-    /// Nucleus sampling: samples from the most likely tokens up to this cumulative probability. Default: 1.
-    #[schema(minimum = 0, maximum = 1)]
-    top_p: Option<f64>,
-    /// Samples from this many of the most likely tokens; 0 or less disables the limit.
-    #[schema(extensions(("minimum" = json!(-INTEGER_MAX)), ("maximum" = json!(INTEGER_MAX))))]
-    top_k: Option<i64>,
-    /// Excludes tokens whose probability is below this fraction of the most likely token's.
-    #[schema(minimum = 0, maximum = 1)]
-    min_p: Option<f64>,
-    /// Repetition penalty for the last 64 tokens: divides their positive logits and multiplies negative ones. 1
-    /// disables it.
-    #[schema(minimum = 0.1, maximum = 10)]
-    repeat_penalty: Option<f64>,
-    /// vLLM's name for `repeat_penalty`.
-    #[schema(minimum = 0.1, maximum = 10)]
-    repetition_penalty: Option<f64>,
-    /// Penalty subtracted from a token's logit for each occurrence in the last 64 tokens.
-    #[schema(minimum = -2, maximum = 2)]
-    frequency_penalty: Option<f64>,
-    /// Penalty subtracted from a token's logit if it occurs in the last 64 tokens.
-    #[schema(minimum = -2, maximum = 2)]
-    presence_penalty: Option<f64>,
-    /// Bias added to logits, by token ID in the serving model's vocabulary. 100 forces a token and -100 bans it.
-    #[schema(value_type = Option<LogitBiases>)]
-    logit_bias: Option<BTreeMap<String, f64>>,
-    /// Random seed for reproducible sampling; -1 means no fixed seed.
-    #[schema(minimum = -1, extensions(("maximum" = json!(SEED_MAX))))]
-    seed: Option<i64>,
-    /// Stop sequences, which end generation and are excluded from the output.
-    #[schema(value_type = Option<StopSequencesSchema>)]
-    stop: Option<StopStrings>,
-    /// Reasoning effort. Has no effect on models without reasoning.
-    #[schema(value_type = Option<EffortName>)]
-    reasoning_effort: Option<String>,
-    /// Structured output format, enforced by constrained decoding. A complete answer that does not conform is an error.
-    response_format: Option<ResponseFormat>,
-    /// Grammar for constrained decoding, in llama.cpp's GBNF notation. Alternative to `response_format`.
-    grammar: Option<String>,
-    /// Options specific to this server, which are not part of the emulated API.
-    #[schema(ignore)]
-    bizra: Option<BizraRequestExtensions>,
-}
-
-/// Structured output format.
-#[derive(Clone, Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "type": "json_object" })))]
-#[serde(tag = "type", rename_all = "snake_case")]
-pub(super) enum ResponseFormat {
-    /// Unconstrained text output.
-    Text,
-    /// A JSON object.
-    JsonObject {
-        /// Optional schema for the object, as sent by llama.cpp clients.
-        #[schema(value_type = Option<AnyJson>)]
-        schema: Option<Value>,
-    },
-    /// JSON that conforms to a schema.
-    JsonSchema {
-        /// Wrapper that holds the schema.
-        json_schema: OpenAiJsonSchemaWrapper,
-    },
-}
-
-/// OpenAI's `json_schema` object. Its `name` is ignored.
-#[derive(Clone, Debug, Deserialize, ToSchema)]
-#[schema(as = NamedSchema)]
-pub(super) struct OpenAiJsonSchemaWrapper {
-    /// Self-contained JSON schema, without external references.
-    #[schema(value_type = AnyJson)]
-    schema: Value,
-}
-
-impl ResponseFormat {
-    pub(super) fn into_structured_output_format(self) -> Option<StructuredOutputFormat> {
-        match self {
-            Self::Text => None,
-            Self::JsonObject { schema } => Some(
-                schema
-                    .map_or(StructuredOutputFormat::JsonObject, StructuredOutputFormat::JsonSchema),
-            ),
-            Self::JsonSchema { json_schema } => {
-                Some(StructuredOutputFormat::JsonSchema(json_schema.schema))
-            }
-        }
-    }
-}
-
-/// One stop sequence or a list of them.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(untagged, expecting = "stop must be a string or a list of strings")]
-enum StopStrings {
-    One(String),
-    Several(Vec<String>),
-}
-
-impl GenerationParameters {
+/// Parsing and validation of [`GenerationParameters`], with HTTP errors.
+pub(super) trait GenerationParametersExt: Sized {
     /// Parses the parameters, rejecting unsupported ones that would affect the output. Parameters in `read_elsewhere`
     /// are exempt, because the caller handles them.
     ///
     /// # Errors
     /// 400 for an unsupported value, 422 for a wrong type; both name the parameter.
-    pub(super) fn from_request_body(
-        body: &Value,
-        read_elsewhere: &[&str],
-    ) -> Result<Self, ApiError> {
+    fn from_request_body(body: &Value, read_elsewhere: &[&str]) -> Result<Self, ApiError>;
+
+    /// Copies these sampling and output parameters into the inference request `raw`, which already holds the prompt.
+    ///
+    /// # Errors
+    /// 400 if two aliases of a parameter have different values.
+    fn apply_to(self, raw: RawInferenceRequest) -> Result<RawInferenceRequest, ApiError>;
+}
+
+impl GenerationParametersExt for GenerationParameters {
+    fn from_request_body(body: &Value, read_elsewhere: &[&str]) -> Result<Self, ApiError> {
         let unserved = UNSUPPORTED.iter().filter(|(name, _)| !read_elsewhere.contains(name));
         for (name, changes_nothing) in unserved {
             let value = &body[*name];
@@ -150,14 +44,7 @@ impl GenerationParameters {
         })
     }
 
-    /// Copies these sampling and output parameters into the inference request `raw`, which already holds the prompt.
-    ///
-    /// # Errors
-    /// 400 if two aliases of a parameter have different values.
-    pub(super) fn apply_to(
-        self,
-        raw: RawInferenceRequest,
-    ) -> Result<RawInferenceRequest, ApiError> {
+    fn apply_to(self, raw: RawInferenceRequest) -> Result<RawInferenceRequest, ApiError> {
         Ok(RawInferenceRequest {
             tier: self.bizra.and_then(|bizra| bizra.tier).or(raw.tier),
             max_tokens: merge_aliases(

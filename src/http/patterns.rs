@@ -2,12 +2,18 @@
 //! elevation (endorsement by a consensus vote).
 
 mod error;
-mod requests;
-mod responses;
 
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_api::patterns::{
+    DeletePatternResponse, FeedbackRequest, FeedbackResponse, FeedbackSignRequest,
+    FeedbackSignature, LearnBatchRequest, LearnBatchResponse, LearnPatternRequest, LearnResponse,
+    PatternConsensusDecision, PatternListResponse, PatternResponse, PatternSearchHit,
+    PatternSearchRequest, PatternSearchResponse, PatternStatsResponse, ProposePatternResponse,
+    RECALL_DEFAULT,
+};
+use bizra_api::schema::PatternIdText;
 use bizra_domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
 use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{RecallFilter, RecallQuery as Wanted};
@@ -18,9 +24,6 @@ use bizra_domain::pattern::{
 use bizra_os::clock;
 use bizra_proof::bytes::from_hex;
 use bizra_proof::identity::{PublicKey, Signature, SignaturePurpose};
-use error::to_api_error;
-pub(super) use requests::*;
-pub(super) use responses::*;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
@@ -30,8 +33,8 @@ use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, invalid_hex};
 use crate::http::federation::proposal_response;
 use crate::http::identity::sign_with_active_key;
-use crate::http::openapi::forms::PatternIdText;
 use crate::http::page::{next_cursor, validate_page_size};
+use crate::http::patterns::error::to_api_error;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 use crate::messages::pattern_memory::PatternChangeResult;
@@ -169,9 +172,11 @@ pub(super) async fn recall(
     let query = Box::new(Wanted::new(near, limit, request.min_similarity, filter)?);
     let recalled = app.handles.pattern_memory.recall(deadline, query).await??;
     let now_ms = clock::now_ms();
-    let patterns =
-        recalled.into_iter().map(|it| PatternSearchHit::from_match(it, now_ms)).collect();
-    Ok(Json(PatternSearchResponse { patterns }))
+    let hits = recalled.into_iter().map(|it| {
+        let pattern = PatternResponse::from_pattern(&it.pattern, Some(it.content), now_ms);
+        PatternSearchHit::new(pattern, it.similarity, &it.similar)
+    });
+    Ok(Json(PatternSearchResponse { patterns: hits.collect() }))
 }
 
 /// Returns size and limits of the pattern memory, the node's store of short texts with embeddings.

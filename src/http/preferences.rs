@@ -4,25 +4,26 @@
 use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use bizra_api::preferences::{
+    AppliedPreferences, DeletePreferencesRequest, DeletePreferencesResponse, PreferenceResponse,
+    PreferenceSubjectPage, PreferenceSubjectSummary, PreferencesOfSubject, PromptPreviewRequest,
+    PromptPreviewResponse, RecordPreferenceRequest, RecordPreferenceResponse,
+};
+use bizra_api::schema::SubjectText;
 use bizra_domain::preference;
 use bizra_domain::preference::{
     InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting, PreferenceSubjectId,
-    PreferenceSubjectPagination, PreferenceWithConfidence, PreferencesToDelete,
-    ValidatedPreference, append_preferences,
+    PreferenceSubjectPagination, PreferencesToDelete, ValidatedPreference, append_preferences,
 };
-use bizra_gates::score::Score;
 use bizra_proof::reject::RejectCode;
 use hyper::StatusCode;
-use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use serde::Deserialize;
+use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::{
-    PreferenceEffectName, PreferenceTypeName, SubjectText, TimeText,
-};
 use crate::http::page::{next_cursor, validate_page_size};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -47,88 +48,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             [routes!(record_choice), routes!(delete_preferences)],
         ),
     ]
-}
-
-/// Request to record one observed choice of a user (the subject), such as a formal answer style.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = PreferenceObservation,
-    examples(json!({ "subject": "ann", "type": "style", "value": "formal" })))]
-pub(super) struct RecordPreferenceRequest {
-    /// Subject (user name) that made the choice.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Category of the preference, such as `style` or `custom`.
-    r#type: String,
-    /// Name of a custom preference: at most three words of `a-z` and `0-9`, joined by `_`. For other preference types,
-    /// omit it; the value `response` is accepted and ignored.
-    key: Option<String>,
-    /// Chosen value: one of the predefined values of the preference type, or at most three plain words for a custom
-    /// preference. Values that resemble a model instruction, a secret or personal data are rejected.
-    value: String,
-}
-
-/// A learned user preference: one observed value with its confidence.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-#[schema(as = Preference, examples(json!({
-    "type": "style",
-    "key": null,
-    "value": "formal",
-    "confidence": 0.704755,
-    "observations": 6,
-    "active": true,
-    "observed_at": "2026-01-31T12:00:00.000Z",
-})))]
-pub(super) struct PreferenceResponse {
-    /// Preference type.
-    #[schema(value_type = PreferenceTypeName)]
-    r#type: &'static str,
-    /// Name of a custom preference; null for other types.
-    #[schema(required)]
-    key: Option<String>,
-    /// Preferred value.
-    value: String,
-    /// Confidence that the user prefers this value. Starts at 0.5, rises with each observation of this value, and falls with
-    /// each observation of another.
-    #[schema(value_type = Score)]
-    confidence: f64,
-    /// Number of times the user was observed to choose this value.
-    observations: u64,
-    /// True if this value is added to the user's system prompts. A value becomes active at a confidence of 0.7; to
-    /// replace an active value, it must also exceed that value's confidence by 0.1.
-    active: bool,
-    /// Time of the last observation.
-    #[schema(value_type = TimeText)]
-    observed_at: String,
-}
-
-impl From<PreferenceWithConfidence> for PreferenceResponse {
-    fn from(entry: PreferenceWithConfidence) -> Self {
-        let slot = entry.choice.setting();
-        Self {
-            r#type: slot.kind().as_str(),
-            key: slot.key().map(str::to_owned),
-            value: entry.choice.value().to_owned(),
-            confidence: entry.confidence,
-            observations: entry.observations,
-            active: entry.is_active,
-            observed_at: entry.observed_at(),
-        }
-    }
-}
-
-/// Result of recording a user's choice: its effect and the updated preference.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferenceObserved)]
-pub(super) struct RecordPreferenceResponse {
-    /// Subject (user name) that made the choice.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Effect of the recorded choice on the preference, such as adding or activating a value.
-    #[schema(value_type = PreferenceEffectName)]
-    effect: &'static str,
-    /// Updated preference.
-    #[serde(flatten)]
-    preference: PreferenceResponse,
 }
 
 /// Records that a subject (a user) chose a preference value, such as a formal answer style.
@@ -161,21 +80,9 @@ pub(super) async fn record_choice(
     let observed = app.handles.preferences.observe(deadline, subject.clone(), choice).await??;
     Ok(Json(RecordPreferenceResponse {
         subject: subject.to_string(),
-        effect: observed.effect.as_str(),
+        effect: observed.effect.as_str().to_owned(),
         preference: observed.entry.into(),
     }))
-}
-
-/// All learned preferences of one subject (a user).
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferencesOfSubject)]
-pub(super) struct PreferencesOfSubject {
-    /// Name of the subject (user) that the preferences belong to.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Observed values, grouped by type, with the active one first and the rest by descending confidence. Empty for an
-    /// unknown subject.
-    preferences: Vec<PreferenceResponse>,
 }
 
 /// Lists the learned preferences of a subject (a user).
@@ -209,31 +116,6 @@ pub(super) struct PreferenceSubjectsQuery {
     after: Option<String>,
 }
 
-/// Name and preference counts of one subject (a user), as returned in lists.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferenceSubject)]
-pub(super) struct PreferenceSubjectSummary {
-    /// Name of the subject (user) that the preferences belong to.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Number of distinct preference values observed for this user.
-    values: usize,
-    /// Number of this user's preference values that are added to system prompts.
-    active: usize,
-}
-
-/// One page of the subjects (users) that have stored preferences.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferenceSubjects,
-    examples(json!({ "subjects": [{ "subject": "ann", "values": 3, "active": 1 }], "next": null })))]
-pub(super) struct PreferenceSubjectPage {
-    /// Up to `limit` subjects (users), with their preference counts.
-    subjects: Vec<PreferenceSubjectSummary>,
-    /// Cursor to pass as `after` for the next page; null on the last page.
-    #[schema(value_type = Option<SubjectText>, required)]
-    next: Option<String>,
-}
-
 /// Lists the subjects (users) that have preferences, by name.
 #[utoipa::path(
     get,
@@ -259,31 +141,6 @@ pub(super) async fn list_preference_subjects(
     let subjects: Vec<PreferenceSubjectSummary> = listed.collect();
     let next = next_cursor(&subjects, limit, |last| last.subject.clone());
     Ok(Json(PreferenceSubjectPage { subjects, next }))
-}
-
-/// Request to delete some or all learned preferences of a user.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = PreferenceForgetRequest, examples(json!({ "subject": "ann", "type": "style" })))]
-pub(super) struct DeletePreferencesRequest {
-    /// Name of the subject (user) whose preferences to delete.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Preference type to delete. Default: all types.
-    #[schema(value_type = Option<PreferenceTypeName>)]
-    r#type: Option<String>,
-    /// Name of the custom preference to delete. Requires type `custom`.
-    key: Option<String>,
-}
-
-/// Result of deleting preferences.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferenceForgotten, examples(json!({ "subject": "ann", "forgotten": 3 })))]
-pub(super) struct DeletePreferencesResponse {
-    /// Name of the subject (user) whose preferences were deleted.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Number of preference values deleted.
-    forgotten: usize,
 }
 
 /// Deletes some or all preferences of a subject (a user).
@@ -314,46 +171,6 @@ pub(super) async fn delete_preferences(
     };
     let forgotten = app.handles.preferences.forget(deadline, subject.clone(), selection).await??;
     Ok(Json(DeletePreferencesResponse { subject: subject.to_string(), forgotten }))
-}
-
-/// Request to append a subject's preferences to a system prompt.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(as = PreferenceApplyRequest,
-    examples(json!({ "subject": "ann", "system": "You are a careful assistant." })))]
-pub(super) struct PromptPreviewRequest {
-    /// Name of the subject (user) whose preferences to append.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// System prompt, which precedes the preferences.
-    system: Option<String>,
-}
-
-/// Preferences that were, or would be, added to a system prompt.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-#[schema(as = PreferencesApplied)]
-pub(super) struct AppliedPreferences {
-    /// Name of the subject (user) that the preferences belong to.
-    #[schema(value_type = SubjectText)]
-    subject: String,
-    /// Text appended to the system prompt; null if no preference is active.
-    #[schema(required)]
-    text: Option<String>,
-    /// Preferences included in the text, in order.
-    applied: Vec<PreferenceResponse>,
-    /// Number of active preferences omitted because of the length limit.
-    left_out: usize,
-}
-
-/// System prompt with preferences appended.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = PreferencesRendered)]
-pub(super) struct PromptPreviewResponse {
-    /// Resulting system prompt; null if empty.
-    #[schema(required)]
-    system: Option<String>,
-    /// User preferences that were appended to the system prompt.
-    #[serde(flatten)]
-    applied: AppliedPreferences,
 }
 
 /// Previews a system prompt with a subject's preferences appended.

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use axum::extract::FromRequestParts;
+use bizra_api::schema::REQUEST_ID_CHARS_MAX;
 use bizra_domain::name::is_ascii_identifier;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -15,9 +16,6 @@ use crate::http::error::ApiError;
 
 /// Header that carries the request ID.
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
-/// Maximum ID length: enough for common ID schemes, short enough for a log line.
-pub(super) const LENGTH_MAX: usize = 64;
 
 /// Request ID: 1 to 64 characters of `A-Z a-z 0-9 . _ -`.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,7 +29,7 @@ impl RequestId {
 
     fn from_header(value: &HeaderValue) -> Option<Self> {
         let text = value.to_str().ok()?;
-        is_ascii_identifier(text, b"._-", LENGTH_MAX).then(|| Self(text.into()))
+        is_ascii_identifier(text, b"._-", REQUEST_ID_CHARS_MAX).then(|| Self(text.into()))
     }
 
     pub(super) fn random() -> Self {

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_api::actors::LastFailure;
+use bizra_api::status::{NodeStatus, SupervisedActorStatus};
 use bizra_os::machine::available_disk_bytes;
-use serde::Serialize;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::actors::{LastFailure, visit_actors};
+use crate::http::actors::visit_actors;
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::health::InferenceHealth;
-use crate::http::openapi::forms::{ActorStateName, DigestHex, NodeIdHex, PublicKeyHex};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -28,63 +27,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// Timeout for the status endpoint's queries to the node's subsystems. A value that arrives too late is reported as null.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Node status. Unavailable values are `null`.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Status)]
-pub(super) struct NodeStatus {
-    /// The node's version.
-    #[schema(example = "0.1.0")]
-    version: &'static str,
-    /// Id of this node, derived from its active signing key.
-    #[schema(value_type = Option<NodeIdHex>, required)]
-    node_id: Option<String>,
-    /// Public key of the active identity.
-    #[schema(value_type = Option<PublicKeyHex>, required)]
-    public_key: Option<String>,
-    /// Whole seconds since the node started. Duplicates `uptime_seconds`, because clients use both field names.
-    uptime_secs: u64,
-    /// Seconds since the node started.
-    #[schema(minimum = 0)]
-    uptime_seconds: f64,
-    /// Requests served since startup. Alias of `requests_served`.
-    total_requests: u64,
-    /// Requests served since startup.
-    requests_served: u64,
-    /// Whether a signing key is available.
-    identity_initialized: bool,
-    /// Whether inference requests can be served now.
-    inference_ready: bool,
-    /// Whether the node's peer-to-peer socket for the federation is open.
-    federation_connected: bool,
-    /// Version of the constitution (the gate policy file) in force.
-    #[schema(required, example = "1.0.0")]
-    constitution_version: Option<String>,
-    /// Digest of the constitution (the gate policy file) in force.
-    #[schema(value_type = Option<DigestHex>, required)]
-    constitution_digest: Option<String>,
-    /// Free space on the file system of the data directory, in bytes.
-    #[schema(required)]
-    data_dir_free_bytes: Option<u64>,
-    /// Actor status by actor name.
-    supervision: BTreeMap<String, SupervisedActorStatus>,
-}
-
-/// Status of one supervised actor.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = Supervised)]
-pub(super) struct SupervisedActorStatus {
-    /// Lifecycle state.
-    #[schema(value_type = ActorStateName)]
-    state: &'static str,
-    /// Number of restarts.
-    restarts: u64,
-    /// Messages waiting or being handled.
-    queue_depth: usize,
-    /// Most recent failure; null if the actor never failed.
-    #[schema(required)]
-    last_failure: Option<LastFailure>,
-}
 
 /// Returns the node status.
 ///
@@ -111,7 +53,7 @@ pub(super) async fn status(
     let mut supervision = BTreeMap::new();
     visit_actors(&tree.unwrap_or_default(), &mut |actor| {
         let supervised = SupervisedActorStatus {
-            state: actor.state.as_str(),
+            state: actor.state.as_str().to_owned(),
             restarts: actor.restarts,
             queue_depth: actor.waiting,
             last_failure: actor.failures.first().cloned().map(LastFailure::from),
@@ -121,7 +63,7 @@ pub(super) async fn status(
     let uptime = app.started.elapsed();
     let served = app.metrics.requests_served();
     Ok(Json(NodeStatus {
-        version: env!("CARGO_PKG_VERSION"),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
         node_id: active.as_ref().map(|active| active.node_id.to_hex()),
         public_key: active.as_ref().map(|active| active.public_key.to_hex()),
         uptime_secs: uptime.as_secs(),

@@ -4,6 +4,7 @@
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
+use bizra_api::schema::LogTilePath;
 use bizra_proof::tlog::{LogVerifierKey, Tile};
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
@@ -11,7 +12,6 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::LogTilePath;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {

@@ -4,11 +4,10 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::State;
+use bizra_api::token::RotateTokenResponse;
 use bizra_store::token_file;
 use bizra_store::token_file::TokenError;
 use hyper::{HeaderMap, StatusCode};
-use serde::Serialize;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::AppState;
@@ -44,14 +43,6 @@ pub fn read_or_create_token(data_dir: &Path) -> Result<BearerToken, TokenError> 
 /// If the file is missing, unreadable, accessible to other users, or malformed.
 pub fn read_bearer_token(data_dir: &Path) -> Result<BearerToken, TokenError> {
     token_file::read(data_dir).map(BearerToken::new)
-}
-
-/// Confirmation that the new token is persisted and the old one revoked.
-#[derive(Debug, Serialize, ToSchema)]
-#[schema(as = TokenRotated, examples(json!({ "rotated": true })))]
-pub(super) struct RotateTokenResponse {
-    /// Confirms that the token was replaced; always true.
-    rotated: bool,
 }
 
 /// Rotates the API token.

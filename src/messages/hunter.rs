@@ -1,23 +1,10 @@
 //! Requests to the anomaly detector (the `hunter` actor), which also flags peers that use more inference than they
 //! serve.
 
+pub use bizra_api::findings::FindingList;
 use bizra_hunter::{AlertSilence, AnomalyAlert, IncidentTimelineEntry};
-use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::messages::requests::requests;
-
-/// Alerts raised by anomaly detection.
-#[derive(Clone, Debug, Serialize, ToSchema)]
-#[schema(examples(json!({ "findings": [], "series": 64, "dropped": 0 })))]
-pub struct FindingList {
-    /// The last 256 alerts, open or resolved, oldest first.
-    pub findings: Vec<AnomalyAlert>,
-    /// Number of monitored time series.
-    pub series: usize,
-    /// Number of metric samples and events that the anomaly detector dropped because of its capacity limits.
-    pub dropped: u64,
-}
 
 requests! {
     /// Requests to the anomaly detector (the `hunter` actor).

@@ -3,49 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub use bizra_api::actors::ActorState;
 /// Re-exported so that users of this module need not depend on the domain module.
 pub use bizra_domain::fault::InjectableFault;
 
 use crate::messages::addr::ActorName;
 use crate::messages::requests::requests;
-
-/// Lifecycle state of a supervised actor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ActorState {
-    /// Not started yet.
-    Waiting,
-    /// Being started; not handling messages yet.
-    Starting,
-    /// Started and handling messages.
-    Running,
-    /// The actor is running, but has work that is past its deadline. It is restarted within seconds, unless that work
-    /// is a durable write.
-    Overdue,
-    /// Asked to stop, and still finishing its work.
-    Stopping,
-    /// Down, and waiting to be restarted after a backoff.
-    Restarting,
-    /// Restart budget exhausted; retried at a slow fixed interval.
-    Failed,
-    /// Stopped normally.
-    Stopped,
-}
-
-impl ActorState {
-    /// Returns the name used on the wire and in logs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Starting => "starting",
-            Self::Running => "running",
-            Self::Overdue => "overdue",
-            Self::Stopping => "stopping",
-            Self::Restarting => "restarting",
-            Self::Failed => "failed",
-            Self::Stopped => "stopped",
-        }
-    }
-}
 
 /// Maximum number of recent failures retained per actor.
 pub const FAILURES_MAX: usize = 10;

@@ -1,6 +1,6 @@
 //! A node's view of the network: its mode and its peers.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
@@ -13,7 +13,7 @@ mod simulation;
 pub mod wire;
 
 /// Whether a node runs standalone or as part of a federation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = Mode)]
 pub enum FederationMode {
@@ -34,7 +34,7 @@ impl FederationMode {
 }
 
 /// Reason why a member cannot serve requests, for operators. Variants are ordered most informative first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = PeerTrouble)]
 pub enum PeerUnavailableReason {
@@ -55,7 +55,7 @@ pub enum PeerUnavailableReason {
 }
 
 /// A node discovered on the local network. Its claims are unverified until a connection is made.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NearbyNode {
     /// libp2p peer id of the discovered node.
     pub peer_id: String,
@@ -67,7 +67,7 @@ pub struct NearbyNode {
 }
 
 /// Observed state of another node. Unknown values are `None`.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Peer {
     /// Node id, in hex.
     pub node_id: String,
@@ -87,7 +87,7 @@ pub struct Peer {
     /// Address at which the peer was reached.
     pub address: String,
     /// Liveness: `alive`, `suspect` (just failed to respond) or `dead` (failed repeatedly).
-    pub state: &'static str,
+    pub state: String,
     /// Time of the last contact, in Unix milliseconds; 0 for never.
     pub last_seen: u64,
     /// Round-trip time, in milliseconds.

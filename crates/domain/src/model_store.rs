@@ -220,7 +220,7 @@ pub struct Blob {
 }
 
 /// Installation state of a model on this machine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = Presence)]
 pub enum ModelInstallState {
@@ -256,7 +256,7 @@ impl ModelInstallState {
 }
 
 /// Current stage of a model download (pull).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[schema(as = Stage)]
 pub enum PullStage {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::json;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::constitution::document::{
@@ -304,7 +304,7 @@ pub struct ConstitutionRuleInputs {
 }
 
 /// Overall result of checking content against the constitution's rules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = Verdict)]
 pub enum ConstitutionVerdict {
@@ -328,7 +328,7 @@ impl ConstitutionVerdict {
 }
 
 /// Result of checking content against one constitution rule.
-#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RuleCheck {
     /// The rule's id.
     pub rule: String,

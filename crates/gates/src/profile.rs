@@ -57,7 +57,7 @@ impl Gate {
 }
 
 /// Kind of content to check, which determines the gates (checks) that run and their order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 #[schema(as = Profile)]
 pub enum GateProfile {

@@ -78,7 +78,7 @@ impl PartialOrd for Score {
 }
 
 /// Origin of a gate's score, such as measured by this node or reported by the caller.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = ScoreSource)]
 pub enum ScoreSource {

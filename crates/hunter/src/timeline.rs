@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::{AnomalyAlert, MetricSample, MonitoredMetric, append_note};
@@ -12,7 +12,7 @@ const FAILURES_MAX: usize = 512;
 const GAP_TICKS: u64 = 6;
 
 /// A failure or alert in the timeline of an incident, as shown by `bizra why`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Symptom)]
 pub struct IncidentTimelineEntry {
     /// Time of the first occurrence, in Unix milliseconds.

@@ -865,7 +865,7 @@ impl MemberProbeStatus {
             invited_by: None,
             is_blocked: false,
             address: card.addresses.first().cloned().unwrap_or_default(),
-            state,
+            state: state.to_owned(),
             last_seen: self.last_seen_ms,
             rtt_ms: self.rtt.map(|rtt| (rtt.as_secs_f64() * 1e6).round() / 1e3),
             agent_version: seen.map(|state| state.agent_version.clone()),

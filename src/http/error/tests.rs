@@ -1,10 +1,10 @@
 //! Tests of the status, code and body of each error.
 
+use bizra_api::actors::ActorState;
 use bizra_proof::id::NodeId;
 
 use super::*;
 use crate::messages::addr::ActorName;
-use crate::messages::supervisor::ActorState;
 
 fn parsed(error: impl Into<ApiError>) -> (u16, &'static str, Value) {
     let error = error.into();

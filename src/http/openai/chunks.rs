@@ -4,6 +4,7 @@
 //! proof in `bizra`; usage (if requested); `[DONE]`. Chunks name the requested model until a backend accepts the
 //! request.
 
+use bizra_api::schema::{AnyJson, FinishReasonName};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use serde::Serialize;
@@ -21,7 +22,6 @@ use crate::http::openai::shape::{
     OpenAiUsage, build_response, now_unix_s,
 };
 use crate::http::openai::tools::OpenAiToolCall;
-use crate::http::openapi::forms::{AnyJson, FinishReasonName};
 
 /// Sentinel event that ends the stream.
 const DONE: &str = "data: [DONE]\n\n";

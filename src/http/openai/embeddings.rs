@@ -1,6 +1,7 @@
 //! `/v1/embeddings`, and helpers shared with the embedding endpoints of other APIs.
 
 use axum::Json;
+use bizra_api::schema::EmbeddingInput;
 use bizra_domain::inference::task::{EmbedOrRerankInput, EncoderOutputVector, INPUTS_MAX};
 use bizra_domain::inference::{FinishReason, ModelLoadOptions};
 use serde::{Deserialize, Serialize};
@@ -10,7 +11,6 @@ use utoipa::ToSchema;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::GenerationRequestContext;
-use crate::http::openapi::forms::EmbeddingInput;
 use crate::messages::inference_router::SealedAnswer;
 
 /// Texts to embed.

@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
+use bizra_api::inference::DiscoveredModel;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_proof::envelope::format_timestamp;
@@ -14,7 +15,6 @@ use utoipa::ToSchema;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
-use crate::http::inference;
 
 /// Pseudo-model name that lets the node choose. It is listed first, so that clients offer it in their model pickers.
 pub(in crate::http) const AUTO: &str = "auto";
@@ -59,7 +59,7 @@ pub(in crate::http) struct OpenAiModel {
     created_at: Option<String>,
     /// Additional model details; `null` for `auto`.
     #[schema(required)]
-    bizra: Option<inference::DiscoveredModel>,
+    bizra: Option<DiscoveredModel>,
 }
 
 impl OpenAiModel {

@@ -1,5 +1,6 @@
 //! OpenAI request parameters other than messages, tools and sampling settings.
 
+use bizra_api::parameters::BizraRequestExtensions;
 use bizra_domain::inference::request::RawInferenceRequest;
 use serde::Deserialize;
 use serde_json::Value;
@@ -10,7 +11,6 @@ use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::ParsedGenerationRequest;
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::CompletionEndpoint;
-use crate::http::openapi::forms::SubjectText;
 
 /// Model selection and response options. `null` is the same as absent.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -36,19 +36,6 @@ pub(in crate::http) struct OpenAiParameters {
 pub(in crate::http) struct StreamOptions {
     /// Whether to send a final chunk with the token usage.
     include_usage: Option<bool>,
-}
-
-/// Vendor extensions in the `bizra` field of a request.
-#[derive(Clone, Debug, Default, Deserialize, ToSchema)]
-#[schema(as = OpenAiVendor, examples(json!({ "tier": "edge" })))]
-pub(in crate::http) struct BizraRequestExtensions {
-    /// Subject (user name) whose stored preferences are appended to the system prompt. Chat only.
-    #[schema(value_type = Option<SubjectText>)]
-    preferences_of: Option<String>,
-    /// Backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
-    #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
-                        [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
-    pub(in crate::http) tier: Option<String>,
 }
 
 /// Maximum `n`, the number of choices per request. Each choice is generated as a separate sequence on the backend.

@@ -1,5 +1,7 @@
 //! Parsing of OpenAI chat messages and text completion prompts.
 
+use bizra_api::parameters::GenerationParameters;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::request::RawInferenceRequest;
 use serde::Deserialize;
@@ -18,8 +20,6 @@ use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::shape::CompletionEndpoint;
 use crate::http::openai::tools::{OpenAiToolOptions, parse_tool_call};
-use crate::http::openapi::forms::AnyJson;
-use crate::http::parameters::GenerationParameters;
 
 /// The messages of a conversation.
 #[derive(Clone, Debug, Deserialize, ToSchema)]

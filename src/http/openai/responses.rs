@@ -3,6 +3,9 @@
 //! The node stores no conversations. Each request carries the full history, which is the default of those clients.
 
 use axum::response::Response;
+use bizra_api::agents::OpenAiFunction;
+use bizra_api::parameters::GenerationParameters;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::request::RawInferenceRequest;
@@ -29,11 +32,8 @@ use crate::http::history::{
 use crate::http::openai::logprobs::logprob_entries;
 use crate::http::openai::models::AUTO;
 use crate::http::openai::shape::{CompletionResponseFields, now_unix_s};
-use crate::http::openai::tools::{
-    CUSTOM_INPUT, OpenAiFunction, apply_tool_choice, parse_tool_call,
-};
-use crate::http::openapi::forms::AnyJson;
-use crate::http::parameters::GenerationParameters;
+use crate::http::openai::tools::{CUSTOM_INPUT, apply_tool_choice, parse_tool_call};
+use crate::http::parameters::GenerationParametersExt;
 
 /// Responses API request. OpenAI-only features that would affect the output are rejected by name.
 #[derive(Debug, Deserialize, ToSchema)]

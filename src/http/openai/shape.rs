@@ -1,5 +1,9 @@
 //! OpenAI response types, with the signed envelope that proves the answer in the vendor field `bizra`.
 
+use bizra_api::envelope::Envelope;
+use bizra_api::inference::{GateScores, GeneratedAnswer};
+use bizra_api::preferences::AppliedPreferences;
+use bizra_api::schema::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{FinishReason, is_served_by_own_engine_on_first_try};
@@ -14,12 +18,8 @@ use utoipa::ToSchema;
 
 use crate::http::generation::AnswerWithRequestChanges;
 use crate::http::history::{ContentSubstitution, SubstitutionAction};
-use crate::http::inference::{GateScores, GeneratedAnswer};
 use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::tools::OpenAiToolCall;
-use crate::http::openapi::forms::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
-use crate::http::openapi::shapes::EnvelopeSchema;
-use crate::http::preferences::AppliedPreferences;
 
 /// OpenAI completion endpoint, which determines the response format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -197,11 +197,11 @@ pub(in crate::http) struct PromptTokensDetails {
 pub(in crate::http) struct BizraResponseMetadata {
     /// Tier of the backend that ran the model: `edge`, `local` or `pool`.
     #[schema(value_type = TierName)]
-    tier: &'static str,
+    tier: String,
     /// Requested tier.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<TierName>)]
-    requested_tier: Option<&'static str>,
+    requested_tier: Option<String>,
     /// Whether a lower tier than the requested one served the request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -245,7 +245,7 @@ pub(in crate::http) struct BizraResponseMetadata {
     #[schema(value_type = EnvelopeIdText)]
     envelope_id: String,
     /// Signed envelope.
-    #[schema(value_type = EnvelopeSchema)]
+    #[schema(value_type = Envelope)]
     envelope: JsonText,
 }
 
@@ -281,7 +281,8 @@ impl From<AnswerWithRequestChanges> for CompletionResponseFields {
             (std::mem::take(&mut generated.calls), generated.cached_tokens);
         let logprobs = std::mem::take(&mut generated.logprobs);
         let thoughts = std::mem::take(&mut generated.reasoning);
-        let stop_sequence = generated.stop_sequence.take();
+        let (stop_sequence, finish_reason) =
+            (generated.stop_sequence.take(), generated.finish_reason);
         let mut substitutions = std::mem::take(&mut finished.edits.substitutions);
         substitutions.record_substitution(
             "image",
@@ -300,9 +301,9 @@ impl From<AnswerWithRequestChanges> for CompletionResponseFields {
             model: answer.model,
             fingerprint,
             // OpenAI clients have no `timeout` finish reason; the envelope still records it.
-            finish_reason: match answer.finish_reason {
-                reason if reason == FinishReason::Timeout.as_str() => FinishReason::Length.as_str(),
-                reason => reason,
+            finish_reason: match finish_reason {
+                FinishReason::Timeout => FinishReason::Length.as_str(),
+                reason => reason.as_str(),
             },
             prompt_tokens: answer.prompt_tokens,
             cached_tokens,

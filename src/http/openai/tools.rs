@@ -1,5 +1,7 @@
 //! Tool definitions and tool calls in OpenAI's format.
 
+use bizra_api::agents::OpenAiFunction;
+use bizra_api::schema::AnyJson;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::{Tool, ToolCall, ToolChoice};
 use serde::{Deserialize, Serialize};
@@ -8,7 +10,6 @@ use utoipa::ToSchema;
 
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::history::take_string;
-use crate::http::openapi::forms::AnyJson;
 
 /// The tools that the model may call.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -36,28 +37,6 @@ pub(in crate::http) struct OpenAiTool {
     r#type: String,
     /// Function name, description and parameters.
     function: Option<OpenAiFunction>,
-}
-
-/// Function definition of a tool.
-#[derive(Clone, Debug, Deserialize, ToSchema)]
-#[schema(as = OpenAiFunction)]
-pub(in crate::http) struct OpenAiFunction {
-    /// Function name.
-    #[schema(min_length = 1, max_length = 128)]
-    pub(super) name: String,
-    /// Description shown to the model.
-    pub(super) description: Option<String>,
-    /// JSON schema of the arguments. Default: no arguments.
-    #[schema(value_type = Option<AnyJson>)]
-    pub(super) parameters: Option<Value>,
-}
-
-impl From<OpenAiFunction> for Tool {
-    fn from(function: OpenAiFunction) -> Self {
-        let none = || json!({ "type": "object", "properties": {} });
-        let parameters = function.parameters.unwrap_or_else(none);
-        Self { name: function.name, description: function.description, parameters }
-    }
 }
 
 /// A model's request to call a tool, in OpenAI's format.

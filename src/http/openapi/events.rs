@@ -2,19 +2,8 @@
 //!
 //! OpenAPI 3.1 cannot describe individual stream events. The document uses `x-itemSchema`, which mirrors `itemSchema`
 //! of OpenAPI 3.2.
-#![expect(dead_code, reason = "schema-only types for JSON that is built elsewhere")]
 
 use serde_json::{Value, json};
-use utoipa::ToSchema;
-
-/// Chunk of streamed text.
-#[derive(Debug, ToSchema)]
-#[schema(as = Token, examples(json!({ "text": " the number" })))]
-pub(in crate::http) struct TextDeltaEvent {
-    /// Newly generated text.
-    #[schema(min_length = 1)]
-    text: String,
-}
 
 /// Returns the JSON Schema of one server-sent event (`token`, `done` or `error`) of `/api/v1/inference/generate`.
 pub(in crate::http) fn generation_event_schema() -> Value {

@@ -1,5 +1,6 @@
 //! Parses client frames and builds response frames.
 
+use bizra_api::ws::ServerMessage;
 use serde_json::{Map, Value};
 
 use crate::http::error::ApiError;
@@ -119,6 +120,13 @@ fn take_string(frame: &mut Map<String, Value>, field: &'static str) -> Result<St
 fn invalid_field(field: &str, problem: &str) -> ApiError {
     ApiError::bad_request("INVALID_FRAME", format!("{field} {problem}"))
         .with_details(format!("$.{field}"))
+}
+
+/// Builds the frame for `message`, with `type` and `id` last like in the frames of [`server_frame`].
+pub(super) fn message_frame(id: Option<&FrameId>, message: &ServerMessage) -> Value {
+    let mut body = serde_json::to_value(message).unwrap_or_default();
+    let kind = body.as_object_mut().and_then(|fields| fields.shift_remove("type"));
+    server_frame(kind.as_ref().and_then(Value::as_str).unwrap_or_default(), id, body)
 }
 
 /// Builds a server frame of type `kind` from the fields of `body`.

@@ -4,17 +4,19 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::Response;
+use bizra_api::ws::ServerMessage;
 use http_body_util::{BodyExt, Limited};
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
 use hyper::{Method, StatusCode};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use tokio::sync::mpsc;
-use tokio::task::{self, AbortHandle, JoinError, JoinSet};
+use tokio::task;
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use crate::http::error::ApiError;
 use crate::http::inference::GENERATE;
 use crate::http::ws::client::SocketClient;
-use crate::http::ws::frame::{FrameId, error_frame, http_error_frame, server_frame};
+use crate::http::ws::frame::{FrameId, error_frame, http_error_frame, message_frame, server_frame};
 use crate::http::ws::method::InternalHttpRequest;
 
 /// Capacity of the channel from call tasks to the socket, in frames. When it is full, the tasks wait, which pauses their
@@ -235,7 +237,7 @@ async fn response_to_frame(id: Option<&FrameId>, response: Response) -> Value {
         Value::String(String::from_utf8_lossy(&bytes).into_owned())
     };
     if parts.status == StatusCode::OK {
-        return server_frame("result", id, json!({ "data": data }));
+        return message_frame(id, &ServerMessage::Result { data });
     }
     let mut frame = http_error_frame(id, Some(parts.status.as_u16()), data);
     let wait = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
@@ -304,6 +306,8 @@ fn parse_event(block: &[u8]) -> Option<(String, Value)> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use std::convert::Infallible;
 
     use super::*;

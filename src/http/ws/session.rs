@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use bizra_api::ws::{EventFrame, ServerMessage};
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use futures_util::future::select_all;
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message;
 
@@ -14,7 +15,7 @@ use crate::http::app::AppState;
 use crate::http::auth::api_key_not_allowed_error;
 use crate::http::error::ApiError;
 use crate::http::server::UpgradedConnectionGuard;
-use crate::http::ws::frame::{ClientFrame, FrameCommand, FrameId, error_frame, server_frame};
+use crate::http::ws::frame::{ClientFrame, FrameCommand, FrameId, error_frame, message_frame};
 use crate::http::ws::in_flight::{InFlightCalls, InFlightRequestKind};
 use crate::http::ws::method::InternalHttpRequest;
 use crate::http::ws::wire::{SocketCloseReason, SocketTransport};
@@ -91,14 +92,19 @@ impl SocketSession {
     async fn send_welcome(&mut self) {
         let wait = Deadline::after(NODE_ID_TIMEOUT);
         let active = self.app.handles.identity.active(wait).await.ok();
-        let topics: Vec<_> =
-            self.app.handles.events.topics_with_publisher().map(Topic::as_str).collect();
-        let welcome = json!({
-            "version": env!("CARGO_PKG_VERSION"),
-            "node_id": active.map(|active| active.node_id.to_hex()),
-            "topics": topics,
-        });
-        self.wire.send_frame(&server_frame("welcome", None, welcome));
+        let topics: Vec<_> = self
+            .app
+            .handles
+            .events
+            .topics_with_publisher()
+            .map(|it| it.as_str().to_owned())
+            .collect();
+        let welcome = ServerMessage::Welcome {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            node_id: active.map(|active| active.node_id.to_hex()),
+            topics,
+        };
+        self.wire.send_frame(&message_frame(None, &welcome));
     }
 
     async fn run_event_loop(&mut self) -> SocketCloseReason {
@@ -208,19 +214,17 @@ impl SocketSession {
         command: FrameCommand,
     ) -> Result<Option<Value>, ApiError> {
         let id_of_answer = id.as_ref();
-        Ok(Some(match command {
-            FrameCommand::Ping => {
-                server_frame("pong", id_of_answer, json!({ "timestamp": clock::now_unsigned_ms() }))
-            }
-            FrameCommand::Status => server_frame("status", id_of_answer, self.status_json()),
+        let message = match command {
+            FrameCommand::Ping => ServerMessage::Pong { timestamp: clock::now_unsigned_ms() },
+            FrameCommand::Status => self.status(),
             FrameCommand::Subscribe(topic) => {
                 self.subscribe(&topic)?;
-                server_frame("subscribed", id_of_answer, json!({ "topic": topic }))
+                ServerMessage::Subscribed { topic }
             }
             FrameCommand::Unsubscribe(topic) => {
                 let topic = parse_topic(&topic)?;
                 self.subscriptions.retain(|(followed, _)| *followed != topic);
-                server_frame("unsubscribed", id_of_answer, json!({ "topic": topic.as_str() }))
+                ServerMessage::Unsubscribed { topic: topic.as_str().to_owned() }
             }
             FrameCommand::Call { method, params } => {
                 self.check_can_start_call(InFlightRequestKind::Call, id_of_answer)?;
@@ -238,18 +242,19 @@ impl SocketSession {
                     let error = "no call or generation with this id is in flight";
                     return Err(ApiError::bad_request("UNKNOWN_ID", error).with_details("$.id"));
                 }
-                server_frame("cancelled", Some(&target), json!({}))
+                ServerMessage::Cancelled
             }
-        }))
+        };
+        Ok(Some(message_frame(id_of_answer, &message)))
     }
 
-    fn status_json(&self) -> Value {
+    fn status(&self) -> ServerMessage {
         let uptime = self.app.started.elapsed();
-        json!({
-            "uptime_secs": uptime.as_secs(),
-            "uptime_seconds": uptime.as_secs_f64(),
-            "requests": self.app.metrics.requests_served(),
-        })
+        ServerMessage::Status {
+            uptime_secs: uptime.as_secs(),
+            uptime_seconds: uptime.as_secs_f64(),
+            requests: self.app.metrics.requests_served(),
+        }
     }
 
     fn subscribe(&mut self, name: &str) -> Result<(), ApiError> {
@@ -308,18 +313,15 @@ impl SocketSession {
     }
 
     fn send_event(&mut self, (topic, heard): (Topic, EventOrLag)) {
-        let frame = match heard {
+        let topic = topic.as_str().to_owned();
+        let message = match heard {
             EventOrLag::Event(told) => {
                 let data = serde_json::to_value(&told.event).unwrap_or_default();
-                let (seq, at) = (told.seq, told.at_ms);
-                let event = json!({ "topic": topic.as_str(), "seq": seq, "at": at, "data": data });
-                server_frame("event", None, event)
+                ServerMessage::Event(EventFrame { topic, seq: told.seq, at: told.at_ms, data })
             }
-            EventOrLag::Missed(missed) => {
-                server_frame("lagged", None, json!({ "topic": topic.as_str(), "missed": missed }))
-            }
+            EventOrLag::Missed(missed) => ServerMessage::Lagged { topic, missed },
         };
-        self.wire.send_frame(&frame);
+        self.wire.send_frame(&message_frame(None, &message));
     }
 }
 

@@ -23,6 +23,7 @@ const IMPURE: &[&str] = &[
 
 /// Forbidden dependencies per layer. A name is banned where code mentions it as a path (`ractor::...`).
 pub(crate) const LAYERS: &[Layer] = &[
+    Layer { at: "crates/api/src", banned: IMPURE },
     Layer { at: "crates/domain/src", banned: IMPURE },
     Layer { at: "crates/gates/src", banned: IMPURE },
     Layer { at: "crates/proof/src", banned: IMPURE },

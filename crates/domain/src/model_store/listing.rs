@@ -1,13 +1,13 @@
 //! API types of the model store: listings, verification results and errors.
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model_store::pulls::PullInfo;
 use crate::model_store::{ModelInstallState, ModelName, Sha256};
 
 /// A listed model: installed, being pulled, or in the catalogue.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ModelListed)]
 pub struct ListedModel {
     /// Model name.
@@ -51,7 +51,7 @@ pub struct ListedModel {
 }
 
 /// Contents of the model store, and its recent pulls.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ModelListing)]
 pub struct ModelStoreListing {
     /// Installed models sorted by name, then the catalogue models that are not installed.
@@ -64,7 +64,7 @@ pub struct ModelStoreListing {
 }
 
 /// Result of a file's integrity check.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ModelCondition)]
 #[serde(tag = "condition", rename_all = "snake_case")]
 pub enum FileIntegrityStatus {
@@ -80,7 +80,7 @@ pub enum FileIntegrityStatus {
 }
 
 /// Verification result of one model.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ModelVerified)]
 pub struct ModelIntegrityReport {
     /// Model name.

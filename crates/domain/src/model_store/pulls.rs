@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model_store::listing::ModelStoreOperationError;
@@ -18,7 +18,7 @@ const TRACKED_MAX: usize = 64;
 const PROGRESS_INTERVAL_MS: u64 = 1000;
 
 /// State of a pull.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PullState {
     /// Queued until earlier model downloads finish.
@@ -52,7 +52,7 @@ impl PullState {
 }
 
 /// Status and progress of a model download (pull).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = ModelPull)]
 pub struct PullInfo {
     /// Pull id.

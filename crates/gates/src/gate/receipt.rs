@@ -163,13 +163,13 @@ impl GateCheckReceipt {
 /// Names of the gates that checked one part of a request or an answer. No gate checks whether a text is true.
 ///
 /// Gates that could not measure the text are left out. So are scores and hashes, which could confirm a guessed prompt.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, utoipa::ToSchema)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
 #[schema(examples(json!({ "passed": ["schema", "harm"], "failed": ["snr"] })))]
 pub struct GateSummary {
     /// Gates that the text passed, in order.
     pub passed: Vec<Gate>,
     /// Gates that the text failed; omitted if there are none. Only a strict gate refuses a text.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub failed: Vec<Gate>,
     /// Name of the classifier model that the moderation gate (`meaning`) used, if that gate ran.

@@ -58,6 +58,13 @@ impl fmt::Display for JsonText {
     }
 }
 
+impl<'de> serde::Deserialize<'de> for JsonText {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        // A `RawValue` cannot be read inside a tagged enum or a flattened struct.
+        Value::deserialize(deserializer).map(Self::from)
+    }
+}
+
 impl Serialize for JsonText {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.serialize(serializer)
