@@ -4,20 +4,20 @@ use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use bizra_api::envelope::BundleRequest;
+use bizra_api::schema::EnvelopeIdText;
 use bizra_os::clock;
 use bizra_proof::answer::AnswerPayload;
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
-use serde::Deserialize;
+use bizra_proof::identity::IdentityInfo;
 use serde_json::Value;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::envelope::{envelope_removed_error, find_log_entry};
 use crate::http::error::{ApiError, invalid_field};
-use crate::http::openapi::forms::{AnyJson, EnvelopeIdText};
 use crate::http::question::reconstruct_model_inputs;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -31,23 +31,6 @@ pub(super) fn routes() -> Vec<RouteGroup> {
         route_group(AccessClass::Act, RateLimitClass::Act, RouteTimeoutKind::Generate, routes)
             .allow_api_keys(),
     ]
-}
-
-/// Request body for exporting an answer as a proof bundle (a file that can be verified offline). The client sends its
-/// original request and the response again, because the node does not store all of their content.
-#[derive(Debug, Deserialize, ToSchema)]
-#[schema(examples(json!({ "request": { "prompt": "The function returns" } })))]
-pub(super) struct BundleRequest {
-    /// Body of the request that was answered, in any supported API format. Without it, the bundle omits the question (the
-    /// messages, tools and required format).
-    #[serde(default)]
-    #[schema(value_type = Option<AnyJson>)]
-    request: Value,
-    /// The node's response, or just its `bizra` field. It supplies the reasoning, added preferences, and the envelope if
-    /// the node no longer stores it.
-    #[serde(default)]
-    #[schema(value_type = Option<AnyJson>)]
-    response: Value,
 }
 
 /// Exports an answer as a bundle.
@@ -89,7 +72,8 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
-    Ok(Json(with_log_proof(&app, deadline, id, bundle).await?))
+    let identities = app.handles.identity.list(deadline).await?;
+    Ok(Json(with_log_proof(&app, deadline, &identities, id, bundle).await?))
 }
 
 /// Exports every turn of a conversation.
@@ -120,6 +104,7 @@ pub(super) async fn export_conversation(
         ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
     })?;
     let ids = app.handles.envelope.turns(deadline, link.id, TURNS_MAX + 1).await??;
+    let identities = app.handles.identity.list(deadline).await?;
     let (mut bundles, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
         let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
@@ -132,8 +117,8 @@ pub(super) async fn export_conversation(
             ));
         }
         if let Some(bundle) = bundle_from_log_entry(logged) {
-            bundles
-                .push(with_log_proof(&app, deadline, *id, Bundle { salt: None, ..bundle }).await?);
+            let bundle = Bundle { salt: None, ..bundle };
+            bundles.push(with_log_proof(&app, deadline, &identities, *id, bundle).await?);
         }
     }
     Ok(Json(bundles))
@@ -177,11 +162,11 @@ async fn verify_bundle_from_response(
 async fn with_log_proof(
     app: &AppState,
     deadline: Deadline,
+    identities: &[IdentityInfo],
     id: EnvelopeId,
     mut bundle: Bundle,
 ) -> Result<Bundle, ApiError> {
     let proof = app.handles.envelope.prove(deadline, id).await??;
-    let identities = app.handles.identity.list(deadline).await?;
     let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
     let mut key = bundle.signing_keys().first().copied();
     bundle.key_rotations.clear();
