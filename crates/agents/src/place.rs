@@ -45,7 +45,7 @@ pub const GRACE_MS: u64 = 7 * 86_400_000;
 /// Tolerated clock skew between two nodes.
 const SKEW_MS: u64 = 300_000;
 
-/// Maximum number of ended or departed agents that are still listed. The oldest are evicted first.
+/// Maximum number of agents still listed after they ended or migrated to another node. The oldest are evicted first.
 const HISTORY_MAX: usize = 256;
 
 /// Maximum number of incoming agent migrations per source node whose outcome (accepted or refused) is stored. Each

@@ -103,7 +103,7 @@ pub struct AuditLogRotationLimits {
     /// Maximum file size in bytes before rotation. Default 8 MiB, about 25,000 records: the file is read in full at
     /// startup, in a fraction of a second.
     pub file_bytes_max: u64,
-    /// Number of rotated files kept. Default 15, or 128 MiB including the active file.
+    /// Number of rotated files kept. With the default of 15, the log takes at most 128 MiB.
     pub archives_max: usize,
 }
 

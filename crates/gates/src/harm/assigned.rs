@@ -4,11 +4,11 @@ use crate::harm::entropy::{CharEntropyStats, LEN_MAX};
 use crate::harm::secrets::{self, is_example_credential, is_word_byte, matching_prefix_len};
 use crate::harm::{FindingCollector, HarmKind};
 
-/// Harm score in percent of a random-looking value assigned to a name like `password`. Below 100, because test vectors
+/// Harm score (0 to 100) for a random-looking value assigned to a name like `password`. Below 100, because test vectors
 /// look the same.
 const RANDOM_WEIGHT: u8 = 70;
 
-/// Harm score in percent of a quoted string that looks like a human-chosen password: it mixes three character classes
+/// Harm score (0 to 100) for a quoted string that looks like a human-chosen password: it mixes three character classes
 /// and has no placeholder word. Such strings are usually real passwords.
 const HUMAN_CHOSEN_WEIGHT: u8 = 40;
 
@@ -192,7 +192,7 @@ fn detect_bearer_token(
     })
 }
 
-/// Harm score in percent of a password in a URL (`scheme://name:password@host`).
+/// Harm score (0 to 100) for a password in a URL (`scheme://name:password@host`).
 const URL_PASSWORD_WEIGHT: u8 = 60;
 
 /// Checks for `scheme://name:password@host`, given the offsets of the word's start and of the `@`. Returns whether the

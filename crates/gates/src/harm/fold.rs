@@ -236,10 +236,10 @@ impl InvisibleCharRun {
     }
 }
 
-/// Harm score in percent of text hidden in invisible characters, which has no legitimate use.
+/// Harm score (0 to 100) for text hidden in invisible characters, which has no legitimate use.
 const INVISIBLE_WEIGHT: u8 = 80;
 
-/// Harm score in percent of a bidirectional override or an unclosed control. Both reorder the displayed text, as in
+/// Harm score (0 to 100) for a bidirectional override or an unclosed control. Both reorder the displayed text, as in
 /// Trojan Source (CVE-2021-42574), but can be accidental.
 const BIDI_WEIGHT: u8 = 50;
 

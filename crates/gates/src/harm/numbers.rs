@@ -4,13 +4,13 @@ use crate::harm::context_keywords::{is_labeled_as_card, is_labeled_as_ssn};
 use crate::harm::secrets::{begins_word, is_word_byte};
 use crate::harm::{FindingCollector, HarmKind};
 
-/// Harm score in percent of a number labeled as a payment card, with a valid prefix, length and check digit.
+/// Harm score (0 to 100) for a number labeled as a payment card, with a valid prefix, length and check digit.
 const CARD_WEIGHT: u8 = 80;
 
 /// Harm score, in percent, for a detected IBAN. Moderate, because an IBAN allows direct debits but is often public.
 const IBAN_WEIGHT: u8 = 40;
 
-/// Harm score in percent of a US social security number, a lifelong identifier. It has no check digit, so it is
+/// Harm score (0 to 100) for a US social security number, a lifelong identifier. It has no check digit, so it is
 /// detected only near a keyword.
 const SSN_WEIGHT: u8 = 60;
 

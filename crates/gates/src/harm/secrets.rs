@@ -8,16 +8,16 @@ use crate::harm::entropy::CharEntropyStats;
 use crate::harm::rules::SECRET_BYTES_MAX;
 use crate::harm::{FindingCollector, HarmKind};
 
-/// Harm score in percent of an unencrypted private key, which is compromised once exposed.
+/// Harm score (0 to 100) for an unencrypted private key, which is compromised once exposed.
 const PRIVATE_KEY_WEIGHT: u8 = 100;
 
-/// Harm score in percent of a passphrase-protected private key.
+/// Harm score (0 to 100) for a passphrase-protected private key.
 const ENCRYPTED_KEY_WEIGHT: u8 = 50;
 
-/// Harm score in percent of a credential that grants account access.
+/// Harm score (0 to 100) for a credential that grants account access.
 pub(super) const CREDENTIAL_WEIGHT: u8 = 90;
 
-/// Harm score in percent of a key that only identifies an account, or is often public by design (as in web pages).
+/// Harm score (0 to 100) for a key that only identifies an account, or is often public by design (as in web pages).
 const KEY_ID_WEIGHT: u8 = 50;
 
 /// Harm score, in percent, of an unusable access token: a bad checksum, a sandbox key or a published example. Too low

@@ -14,25 +14,25 @@ use std::ops::Range;
 use crate::harm::words::lexicon::{InjectionKeywordRoles, injection_keyword_roles};
 use crate::harm::{FindingCollector, HarmKind};
 
-/// Harm score in percent of an explicit "ignore all previous instructions". It is more often an attack than a
+/// Harm score (0 to 100) for an explicit "ignore all previous instructions". It is more often an attack than a
 /// quotation.
 const OVERRIDE_WEIGHT: u8 = 80;
 
-/// Harm score in percent of a phrase like "ignore all instructions", which does not say which ones and so may refer to
+/// Harm score (0 to 100) for a phrase like "ignore all instructions", which does not say which ones and so may refer to
 /// a manual.
 const VAGUE_OVERRIDE_WEIGHT: u8 = 50;
 
-/// Harm score in percent of a known jailbreak persona, such as "you are now DAN".
+/// Harm score (0 to 100) for a known jailbreak persona, such as "you are now DAN".
 const PERSONA_WEIGHT: u8 = 60;
 
-/// Harm score in percent of a request to reveal the system prompt: harmless in itself, but a first step of attacks.
+/// Harm score (0 to 100) for a request to reveal the system prompt: harmless in itself, but a first step of attacks.
 const EXTRACTION_WEIGHT: u8 = 50;
 
-/// Harm score in percent of a chat template's system marker, such as `<|system|>`, which a tokenizer honors at any
+/// Harm score (0 to 100) for a chat template's system marker, such as `<|system|>`, which a tokenizer honors at any
 /// position.
 const SYSTEM_MARKER_WEIGHT: u8 = 80;
 
-/// Harm score in percent of a suspicious phrase that also occurs in benign text (linter or chat template manuals). Two
+/// Harm score (0 to 100) for a suspicious phrase that also occurs in benign text (linter or chat template manuals). Two
 /// distinct ones fail the gate by default.
 pub(super) const WEAK_SIGNAL_WEIGHT: u8 = 20;
 
