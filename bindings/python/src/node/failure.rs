@@ -49,7 +49,7 @@ fn argument_name<'a>(code: &str, place: &'a str) -> Option<&'a str> {
         _ => place
             .rsplit(['$', ']'])
             .next()
-            .map(|name| name.trim_start_matches('.'))
+            .and_then(|name| name.trim_start_matches('.').split('.').next())
             .filter(|name| !name.is_empty()),
     }
 }
