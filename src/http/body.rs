@@ -32,6 +32,9 @@ const VALUES_MAX: usize = 1 << 19;
 /// Size in bytes above which a JSON body is parsed on a blocking thread and checked against `VALUES_MAX`.
 const LARGE_BYTES: usize = 1 << 20;
 
+/// Maximum bytes allocated for a body before any of it has arrived.
+const PREALLOCATED_BYTES_MAX: usize = 256 << 10;
+
 /// Extractor that deserializes a JSON body into `T`. Unknown keys are ignored, since older clients send extra ones.
 #[derive(Debug)]
 pub(super) struct JsonBody<T>(pub(super) T);
@@ -253,8 +256,7 @@ async fn read_body(
     }
     let mut body = Limited::new(body, bytes_max);
     let mut buffer = BoundedBodyBuffer {
-        // A larger body must first be charged to the memory budget.
-        bytes: Vec::with_capacity(declared.unwrap_or(0).min(bytes_max.min(limits.body_bytes_max))),
+        bytes: Vec::with_capacity(declared.unwrap_or(0).min(PREALLOCATED_BYTES_MAX)),
         bytes_max,
         free_bytes: limits.body_bytes_max,
         permit,

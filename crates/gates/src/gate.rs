@@ -70,7 +70,7 @@ impl GateInput {
     }
 
     /// Creates an input from the texts of messages, joined by empty lines. Each text comes with its own harm scan, which
-    /// is not repeated if an earlier check has run it.
+    /// an advisory harm gate does not repeat if an earlier check has run it.
     pub fn from_messages(messages: Vec<(&str, SharedHarmScan)>, skips_advisory_snr: bool) -> Self {
         let mut content = String::with_capacity(messages.iter().map(|it| it.0.len() + 2).sum());
         let append = |(index, (text, scan)): (usize, (&str, SharedHarmScan))| {
@@ -84,11 +84,12 @@ impl GateInput {
 
     /// Estimates the work of checking this input, as the size in bytes of a new text that takes as long.
     pub fn work_bytes(&self, constitution: &Constitution, profile: GateProfile) -> usize {
-        let Some(facts) = self.facts.as_ref().filter(|it| it.skips_snr(constitution, profile))
-        else {
+        let facts = self.facts.as_ref().filter(|it| it.skips_snr(constitution, profile));
+        let messages = facts.map(|it| it.reusable_scans(constitution, profile)).unwrap_or_default();
+        if messages.is_empty() {
             return self.content.len();
-        };
-        let new = facts.messages.iter().filter(|(_, scan)| !scan.is_done());
+        }
+        let new = messages.iter().filter(|(_, scan)| !scan.is_done());
         // Scanned text is only validated as UTF-8.
         self.content.len() / 256 + new.map(|(range, _)| range.len()).sum::<usize>()
     }
@@ -132,6 +133,21 @@ pub struct ContentMetadata {
 }
 
 impl ContentMetadata {
+    /// Returns the scans per message, or none if harm can refuse the content. The content is then scanned as a whole,
+    /// or a phrase that is split between two messages would pass.
+    fn reusable_scans(
+        &self,
+        constitution: &Constitution,
+        profile: GateProfile,
+    ) -> &[(Range<usize>, SharedHarmScan)] {
+        let is_strict = |gate| constitution.enforcement(profile, gate) == Enforcement::Strict;
+        if self.messages.is_empty() || is_strict(Gate::Harm) || is_strict(Gate::Ihsan) {
+            &[]
+        } else {
+            &self.messages
+        }
+    }
+
     fn skips_snr(&self, constitution: &Constitution, profile: GateProfile) -> bool {
         self.skips_advisory_snr
             && constitution.enforcement(profile, Gate::Snr) != Enforcement::Strict

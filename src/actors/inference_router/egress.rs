@@ -140,6 +140,7 @@ fn redact_request_texts(
     let placeholders =
         redactor.derive_placeholders(found, request.cache_salt.as_deref().unwrap_or_default())?;
     if !placeholders.is_empty() {
+        request.estimated_prompt_tokens = None;
         request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
     }
     Ok(placeholders)

@@ -278,6 +278,7 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
 /// As [`parse_event`].
 pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
     let unreadable = |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
+    let normalized;
     let wire =
         match serde_json::from_str(json).ok().filter(RawCompletionChunk::is_clearly_not_error) {
             Some(wire) => wire,
@@ -290,7 +291,9 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
                     let reason = "invalid completion chunk: missing both `choices` and `usage`";
                     return Err(ServerError::Unreadable(reason.to_owned()));
                 }
-                serde_json::from_str(json).map_err(unreadable)?
+                // Of a repeated key, this keeps the last value.
+                normalized = object.to_string();
+                serde_json::from_str(&normalized).map_err(unreadable)?
             }
         };
     let timed = || {

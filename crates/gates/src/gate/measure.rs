@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
+use std::ops::Range;
 use std::str::Utf8Error;
 
 use bizra_proof::json;
 use serde_json::Value;
 
 use crate::gate::{ContentMetadata, ContentType, GateInput};
-use crate::harm::{self, HarmReport};
+use crate::harm::{self, HarmReport, SharedHarmScan};
 use crate::ihsan::{self, IhsanAssessment};
 use crate::snr::{self, SnrError, SnrReport};
 
@@ -25,12 +26,18 @@ pub(super) struct LazyContentScores<'i> {
     json: OnceCell<Option<Value>>,
     content_type: ContentType,
     facts: &'i ContentMetadata,
+    /// Harm scan of each message; empty to scan the content as a whole.
+    scans: &'i [(Range<usize>, SharedHarmScan)],
     harm: OnceCell<HarmReport>,
     ihsan: Option<IhsanAssessment>,
 }
 
 impl<'i> LazyContentScores<'i> {
-    pub(super) fn new(input: &'i GateInput, metadata: &'i ContentMetadata) -> Self {
+    pub(super) fn new(
+        input: &'i GateInput,
+        metadata: &'i ContentMetadata,
+        scans: &'i [(Range<usize>, SharedHarmScan)],
+    ) -> Self {
         let GateInput { content, content_type, .. } = input;
         let (raw, json) = (OnceCell::new(), OnceCell::new());
         let content_type = *content_type;
@@ -40,6 +47,7 @@ impl<'i> LazyContentScores<'i> {
             json,
             content_type,
             facts: metadata,
+            scans,
             harm: OnceCell::new(),
             ihsan: None,
         }
@@ -48,9 +56,9 @@ impl<'i> LazyContentScores<'i> {
     /// Secrets, personal data and prompt injection detected in the content; computed once.
     pub(super) fn harm_report(&self) -> &HarmReport {
         self.harm.get_or_init(|| {
-            if !self.facts.messages.is_empty() {
+            if !self.scans.is_empty() {
                 let text = self.content_as_utf8_or_empty();
-                return harm::scan_messages_for_harm(text, &self.facts.messages);
+                return harm::scan_messages_for_harm(text, self.scans);
             }
             harm::scan_for_harm(&match self.content_type {
                 // Without escapes, the strings appear verbatim in the content.

@@ -63,7 +63,8 @@ fn run_gates_with_callback(
     let mut receipt = GateCheckReceipt::new(profile, constitution.digest());
     let unknown = ContentMetadata::default();
     let facts = input.facts.as_deref().unwrap_or(&unknown);
-    let measures = LazyContentScores::new(&input, facts);
+    let measures =
+        LazyContentScores::new(&input, facts, facts.reusable_scans(constitution, profile));
     let mut run = GateRunState { constitution, profile, input: &input, facts, context, measures };
     for gate in profile.gates() {
         if *gate == Gate::Snr && facts.skips_snr(constitution, profile) {
