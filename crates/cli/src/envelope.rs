@@ -438,19 +438,23 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
 
 /// Reads at most `BUNDLE_BYTES_MAX + 1` bytes, so that verification can report an oversized envelope.
 pub(super) fn read_envelope_bytes(input: &mut dyn Read) -> io::Result<Vec<u8>> {
+    read_envelope_document(input).map(|(bytes, _)| bytes)
+}
+
+/// Like [`read_envelope_bytes`], but also returns the input as JSON, or null if it is not exactly one JSON value.
+pub(super) fn read_envelope_document(input: &mut dyn Read) -> io::Result<(Vec<u8>, Value)> {
     let mut bytes = Vec::new();
     input.take(BUNDLE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter::<Value>();
+    let first = values.next().and_then(Result::ok).unwrap_or_default();
     // A saved stream is not a forgery, so it must not get that verdict.
-    let first_value =
-        || serde_json::Deserializer::from_slice(&bytes).into_iter::<Value>().next()?.ok();
-    if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it))
-        || first_value().is_some_and(|line| line["done"] == false)
-    {
+    if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it)) || first["done"] == false {
         return Err(io::Error::other(
             "this is a saved stream; export its answer with: bizra envelope export ID --request FILE",
         ));
     }
-    Ok(bytes)
+    let document = if values.next().is_none() { first } else { Value::Null };
+    Ok((bytes, document))
 }
 
 fn report_unreadable_input(

@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 use crate::args::AnswerVerificationArgs;
 use crate::commands::{CommandOutputStreams, open_input};
 use crate::envelope::{
-    CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, verify_options_for_saved_file,
+    CANNOT_CHECK, INVALID, VALID, read_envelope_document, verify_options_for_saved_file,
 };
 use crate::target::NodeConnectionOptions;
 
@@ -81,9 +81,8 @@ pub(super) async fn run(
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let bytes = read_envelope_bytes(&mut *open_input(&args.file)?)
+    let (bytes, document) = read_envelope_document(&mut *open_input(&args.file)?)
         .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
-    let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
     if document.is_array() {
         let advice = "a conversation has no questions; export one turn with: bizra envelope export ID --request FILE";
         return Err(CliError::Usage(advice.to_owned()));
