@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::permit::{AgentCapabilityGrant, validate_agent_or_tool_name};
 use bizra_agents::turn::CODE_BYTES_MAX;
+use bizra_api::agents::{AgentAnswer, AgentDetails, AgentList, AgentMessage, AgentSummary};
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use clap::{Subcommand, ValueEnum};
@@ -111,8 +112,8 @@ pub(super) async fn run(
                 dir.display(),
                 create_project(&dir, template)?
             );
-            output.print(&json!({ "next": next }), |it| {
-                format!("agent created; next steps:\n{}", printable_text(&it["next"]))
+            output.print(&json!({ "next": next }), |_| {
+                format!("agent created; next steps:\n{}", printable_text(&next))
             })
         }
         AgentCommand::Run { dir, input, name, wait } => {
@@ -120,44 +121,42 @@ pub(super) async fn run(
             let mut agent =
                 client.post_with_timeout(&["agents", "run"], &body, AGENT_TIMEOUT).await?;
             if !wait {
-                return output.print(&agent, |it| printable_text(&it["id"]));
+                return output
+                    .print_response(&client, &agent, |it: &AgentSummary| printable_text(&it.id));
             }
-            let id = agent["id"].as_str().unwrap_or_default().to_owned();
-            while agent["ending"]["envelope"].is_null() {
+            let mut details: AgentDetails = client.parse(&agent)?;
+            while details.ending.as_ref().is_none_or(|it| it.envelope.is_none()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                agent = client.get(&["agents", &id, "logs"]).await?;
+                agent = client.get(&["agents", &details.summary.id, "logs"]).await?;
+                details = client.parse(&agent)?;
             }
-            output.print(&agent, |it| printable_text(&it["ending"]["text"]))?;
-            Ok(u8::from(agent["state"] != "done"))
+            output.print(&agent, |_| format_ending(&details))?;
+            Ok(u8::from(details.summary.state != "done"))
         }
         AgentCommand::Send { agent, text } => {
-            let (path, body) = (["agents", &agent, "send"], json!({ "text": text }));
-            output.print(
-                &target.client()?.post_with_timeout(&path, &body, AGENT_TIMEOUT).await?,
-                |it| printable_text(&it["reply"]),
-            )
+            let (client, path) = (target.client()?, ["agents", &agent, "send"]);
+            let answer =
+                client.post_with_timeout(&path, &AgentMessage { text }, AGENT_TIMEOUT).await?;
+            output.print_response(&client, &answer, |it: &AgentAnswer| {
+                it.reply.as_deref().map(printable_text).unwrap_or_default()
+            })
         }
-        AgentCommand::Ps => output.print(&target.client()?.get(&["agents"]).await?, |it| {
-            let header = ["ID", "NAME", "STATE", "TO", "VISITOR", "FUEL", "TOKENS", "TRIPS"];
-            let keys =
-                ["id", "name", "state", "destination", "is_visitor", "fuel", "tokens", "trips"];
-            show::format_json_array_as_table(&it["agents"], &header, &keys)
-        }),
+        AgentCommand::Ps => {
+            let client = target.client()?;
+            output.print_response(&client, &client.get(&["agents"]).await?, format_agent_table)
+        }
         AgentCommand::Logs { agent } => {
-            output.print(&target.client()?.get(&["agents", &agent, "logs"]).await?, |it| {
-                let result = (it["state"] == "done").then_some(&it["ending"]["text"]);
-                it["log"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .chain(result)
-                    .map(printable_text)
-                    .collect()
+            let client = target.client()?;
+            let details = client.get(&["agents", &agent, "logs"]).await?;
+            output.print_response(&client, &details, |it: &AgentDetails| {
+                let result = (it.summary.state == "done").then(|| format_ending(it));
+                it.log.iter().map(|line| printable_text(line)).chain(result).collect()
             })
         }
         AgentCommand::Kill { agent } => {
-            let killed = target.client()?.post(&["agents", &agent, "kill"], &json!({})).await?;
-            output.print(&killed, |it| printable_text(&it["ending"]["text"]))
+            let client = target.client()?;
+            let killed = client.post(&["agents", &agent, "kill"], &json!({})).await?;
+            output.print_response(&client, &killed, format_ending)
         }
         AgentCommand::Tools => {
             let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" });
@@ -177,10 +176,29 @@ pub(super) async fn run(
     }
 }
 
-fn printable_text(text: &Value) -> String {
-    text.as_str()
-        .map(|it| printable::escape_multiline_text(it.trim_end()) + "\n")
-        .unwrap_or_default()
+fn format_agent_table(list: &AgentList) -> String {
+    let header = ["ID", "NAME", "STATE", "TO", "VISITOR", "FUEL", "TOKENS", "TRIPS"];
+    let rows = list.agents.iter().map(|it| {
+        show::row![
+            it.id,
+            it.name,
+            it.state,
+            it.destination,
+            it.is_visitor,
+            it.usage.fuel,
+            it.usage.tokens,
+            it.usage.trips
+        ]
+    });
+    show::format_rows(&header, rows)
+}
+
+fn format_ending(agent: &AgentDetails) -> String {
+    agent.ending.as_ref().map(|it| printable_text(&it.text)).unwrap_or_default()
+}
+
+fn printable_text(text: &str) -> String {
+    printable::escape_multiline_text(text.trim_end()) + "\n"
 }
 
 fn path_error(path: &Path, reason: impl Display) -> CliError {

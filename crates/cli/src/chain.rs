@@ -3,6 +3,8 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use bizra_api::chain::{ChainStatus, DraftGenesisRequest};
+use bizra_api::federation::FederationStatus;
 use bizra_domain::chain::{BlockchainState, SignedGenesis};
 use bizra_os::private_file;
 use bizra_proof::envelope::format_timestamp;
@@ -16,8 +18,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::commands::{CommandOutputStreams, json_object_omitting_none, open_input, read_json};
-use crate::federation::{fetch_member_node_id, resolve_node_id};
+use crate::commands::{CommandOutputStreams, open_input, read_json};
+use crate::federation::{fetch_member_node_id, resolve_member};
 use crate::show;
 
 const CHAIN_PATH: &[&str] = &["federation", "chain"];
@@ -105,11 +107,7 @@ pub(super) async fn run_genesis(
         None => target.client()?.get(CHAIN_PATH).await?,
         Some(GenesisCommand::Found { name, threshold, key }) => {
             back_up_signing_key(&key, target, output).await?;
-            let body = json_object_omitting_none([
-                ("name", Some(name.into())),
-                ("instead", Some(key.instead.into())),
-                ("threshold", threshold.map(Into::into)),
-            ]);
+            let body = DraftGenesisRequest { name, threshold, instead: key.instead };
             target.client()?.post(&["federation", "genesis"], &body).await?
         }
         Some(GenesisCommand::Sign { id, key }) => {
@@ -123,38 +121,35 @@ pub(super) async fn run_genesis(
                 .await?
         }
         Some(GenesisCommand::Export) => {
-            return output.print(&require_genesis(&target.client()?).await?["genesis"], |it| {
+            return output.print(&json!(require_genesis(&target.client()?).await?.genesis), |it| {
                 format!("{it}\n")
             });
         }
         Some(GenesisCommand::Verify { file }) => {
-            let document = read_json(&file)?;
-            let verdict = match deserialize_json_value(document.clone())
-                .and_then(|it| chain_state_from_genesis(&it))
-            {
+            let document = deserialize_json_value::<SignedGenesis>(read_json(&file)?);
+            let verdict = match document.clone().and_then(|it| chain_state_from_genesis(&it)) {
                 Ok(state) => json!({ "valid": true, "federation": state.federation }),
                 Err(reason) => json!({ "valid": false, "reason": reason }),
             };
             return output.print_pass_fail_result(&verdict, "valid", |it| {
-                format_genesis(&document) + &show::format_key_value_lines(it)
+                document.as_ref().map(format_genesis).unwrap_or_default()
+                    + &show::format_key_value_lines(it)
             });
         }
     };
-    output.print(&status, |status| {
-        let drafts = status["drafts"].as_array().into_iter().flatten();
+    output.print_response(&target.client()?, &status, |status: &ChainStatus| {
         let mut shown = String::new();
-        for document in [&status["genesis"]].into_iter().chain(drafts) {
+        for document in status.genesis.iter().chain(&status.drafts) {
             shown += &format_genesis(document);
-            if let Ok(Ok(id)) =
-                deserialize_json_value(document.clone()).map(|it: SignedGenesis| it.genesis.id())
-                && status["federation"].is_null()
+            if let Ok(id) = document.genesis.id()
+                && status.federation.is_none()
             {
                 shown += &format!(
                     "To approve, each founder runs on their machine:\n  bizra genesis sign {id}\n\n"
                 );
             }
         }
-        format!("{shown}{}\n", show::format_json_for_terminal(&status["summary"]))
+        format!("{shown}{}\n", show::format_cell(&status.summary))
     })
 }
 
@@ -168,9 +163,8 @@ async fn back_up_signing_key(
 ) -> Result<(), CliError> {
     let Some(file) = &args.keep_key else { return Ok(()) };
     let (client, node) = (target.client()?, target.config()?.node);
-    let id: NodeId =
-        deserialize_json_value(client.get(&["federation", "status"]).await?["node_id"].take())
-            .map_err(|it| client.protocol_error(it))?;
+    let status: FederationStatus = client.get_as(&["federation", "status"]).await?;
+    let id: NodeId = client.parse(&status.node_id.into())?;
     let remedy = "pass --passphrase-file FILE";
     let passphrase = passphrase::read_new_passphrase(
         args.passphrase_file.as_deref(),
@@ -196,10 +190,7 @@ async fn back_up_signing_key(
     Ok(())
 }
 
-fn format_genesis(document: &Value) -> String {
-    let Ok(signed) = deserialize_json_value::<SignedGenesis>(document.clone()) else {
-        return String::new();
-    };
+fn format_genesis(signed: &SignedGenesis) -> String {
     let (genesis, signers) = (&signed.genesis, signed.signers());
     let mut rows = vec![
         vec!["name".to_owned(), genesis.name.clone()],
@@ -227,7 +218,7 @@ pub(super) async fn run_vote_command(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let Some(command) = command else {
-        return say.print(&client.get(CHAIN_PATH).await?, format_validator_status);
+        return say.print_response(client, &client.get(CHAIN_PATH).await?, format_validator_status);
     };
     let status = require_genesis(client).await?;
     let (motion, body) = match command {
@@ -235,43 +226,38 @@ pub(super) async fn run_vote_command(
             ("admit", json!({ "node_id": fetch_member_node_id(&node, client).await? }))
         }
         VoteCommand::Expel { node } => {
-            ("expel", json!({ "node_id": resolve_node_id(&node, &status["validators"])? }))
+            let validator =
+                resolve_member(&node, &status.validators, |it| (&it.name, &it.node_id))?;
+            ("expel", json!({ "node_id": validator.node_id }))
         }
         VoteCommand::Constitution => ("constitution", json!({})),
     };
-    say.print(
+    say.print_response(
+        client,
         &client.post(&["federation", "motions", motion], &body).await?,
         format_validator_status,
     )
 }
 
-fn format_validator_status(status: &Value) -> String {
-    let mut shown = show::format_json_for_terminal(&status["summary"]) + "\n";
-    let mut validators = status["validators"].clone();
-    for validator in validators.as_array_mut().into_iter().flatten().filter(|it| it.is_object()) {
-        let notes = [
-            (validator["is_self"] == true, "this node"),
-            (validator["height"].is_null(), "away"),
-            (!validator["evidence"].is_null(), "voted twice; --json has the evidence"),
-        ];
-        validator["note"] =
-            notes.into_iter().filter(|(holds, _)| *holds).map(|(_, note)| note).collect();
-    }
-    if !validators[0].is_null() {
+fn format_validator_status(status: &ChainStatus) -> String {
+    let mut shown = show::format_cell(&status.summary) + "\n";
+    if !status.validators.is_empty() {
+        let rows = status.validators.iter().map(|it| {
+            let notes = [
+                it.is_self.then_some("this node"),
+                it.height.is_none().then_some("away"),
+                it.evidence.is_some().then_some("voted twice; --json has the evidence"),
+            ];
+            let notes: Vec<_> = notes.into_iter().flatten().collect();
+            show::row![it.name, it.node_id, it.height, notes]
+        });
         shown += "\n";
-        shown += &show::format_json_array_as_table(
-            &validators,
-            &["VALIDATOR", "NODE ID", "BLOCK", "NOTE"],
-            &["name", "node_id", "height", "note"],
-        );
+        shown += &show::format_rows(&["VALIDATOR", "NODE ID", "BLOCK", "NOTE"], rows);
     }
-    if !status["motions"][0].is_null() {
+    if !status.motions.is_empty() {
+        let rows = status.motions.iter().map(|it| show::row![it.motion, it.needed, it.backers]);
         shown += "\n";
-        shown += &show::format_json_array_as_table(
-            &status["motions"],
-            &["OPEN MOTION", "NEEDS", "BACKED BY"],
-            &["motion", "needed", "backers"],
-        );
+        shown += &show::format_rows(&["OPEN MOTION", "NEEDS", "BACKED BY"], rows);
     }
     shown
 }
@@ -306,9 +292,9 @@ async fn export_chain(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let status = require_genesis(client).await?;
-    writeln!(output.out, "{}", status["genesis"])?;
+    writeln!(output.out, "{}", json!(status.genesis))?;
     let mut after = 0;
-    while Some(after) < status["height"].as_u64() {
+    while after < status.height {
         let page = client
             .get_with_query(&["federation", "blocks"], &[("after", after.to_string())])
             .await?;
@@ -363,10 +349,10 @@ pub(super) fn verify_chain(
 }
 
 /// Fetches the status of the federation's blockchain, and fails if there is no genesis document yet.
-async fn require_genesis(client: &NodeClient) -> Result<Value, CliError> {
-    let status = client.get(CHAIN_PATH).await?;
-    if status["federation"].is_null() {
-        Err(CliError::Usage(show::format_json_for_terminal(&status["summary"])))
+async fn require_genesis(client: &NodeClient) -> Result<ChainStatus, CliError> {
+    let status: ChainStatus = client.get_as(CHAIN_PATH).await?;
+    if status.federation.is_none() {
+        Err(CliError::Usage(show::format_cell(&status.summary)))
     } else {
         Ok(status)
     }

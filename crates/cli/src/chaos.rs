@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::Duration;
 
+use bizra_api::actors::ActorTree;
 use bizra_domain::fault::InjectableFault;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
@@ -55,7 +56,7 @@ pub(crate) async fn run_chaos_test(
     client: &NodeClient,
     diagnostics: &mut dyn Write,
 ) -> Result<ChaosReport, CliError> {
-    let before = collect_leaf_actors(&client.get(&["actors"]).await?);
+    let before = collect_leaf_actors(&client.get_as(&["actors"]).await?);
     let actors = select_actors(plan, &before)?;
     let names = printable::escape_line(&actors.join(", "));
     writeln!(diagnostics, "bizra: seed {}, actors: {names}", plan.seed)?;
@@ -94,7 +95,7 @@ pub(crate) async fn run_chaos_test(
             tree.iter().filter(|(name, _)| !is_child_process_name(name) || actors.contains(name));
         counted.map(|(_, leaf)| leaf.restarts).sum::<u64>()
     };
-    let restarts = match client.get(&["actors"]).await {
+    let restarts = match client.get_as(&["actors"]).await {
         Ok(tree) => Some(count(&collect_leaf_actors(&tree)).saturating_sub(count(&before))),
         Err(error) => {
             writeln!(diagnostics, "bizra: warning: {}", error.to_text())?;
@@ -117,23 +118,22 @@ struct LeafActor {
 
 type LeafActors = BTreeMap<String, LeafActor>;
 
-fn collect_leaf_actors(tree: &Value) -> LeafActors {
+fn collect_leaf_actors(tree: &ActorTree) -> LeafActors {
     let mut found = LeafActors::new();
-    let mut open = vec![&tree["actors"]];
+    let mut open = vec![&tree.actors];
     while let Some(actors) = open.pop() {
-        for actor in actors.as_array().into_iter().flatten() {
-            open.push(&actor["processes"]);
-            let children = &actor["children"];
-            if children.as_array().is_some_and(|children| !children.is_empty()) {
-                open.push(children);
+        for actor in actors {
+            open.push(&actor.processes);
+            if !actor.children.is_empty() {
+                open.push(&actor.children);
                 continue;
             }
             let leaf = LeafActor {
-                is_running: actor["state"] == "running",
-                incarnation: actor["incarnation"].as_u64().unwrap_or_default(),
-                restarts: actor["restarts"].as_u64().unwrap_or_default(),
+                is_running: actor.state == "running",
+                incarnation: actor.incarnation,
+                restarts: actor.restarts,
             };
-            found.insert(actor["name"].as_str().unwrap_or_default().to_owned(), leaf);
+            found.insert(actor.name.clone(), leaf);
         }
     }
     found
@@ -286,7 +286,7 @@ async fn inject_actor_fault(
     name: &str,
     kind: InjectableFault,
 ) -> Result<Option<u64>, CliError> {
-    let Ok(tree) = client.get(&["actors"]).await else { return Ok(None) };
+    let Ok(tree) = client.get_as(&["actors"]).await else { return Ok(None) };
     let Some(leaf) = collect_leaf_actors(&tree).remove(name).filter(|leaf| leaf.is_running) else {
         return Ok(None);
     };
@@ -310,7 +310,7 @@ async fn wait_for_recovery(
 ) -> InjectedFault {
     let mut recovered = None;
     while recovered.is_none() && injected_at.elapsed() < RECOVERY_TIMEOUT {
-        if let Ok(tree) = client.get(&["actors"]).await
+        if let Ok(tree) = client.get_as(&["actors"]).await
             && let Some(leaf) = collect_leaf_actors(&tree).get(&actor)
             && leaf.is_running
             && leaf.incarnation > incarnation
@@ -337,14 +337,18 @@ mod tests {
         }
     }
 
-    fn tree() -> Value {
-        json!({ "actors": [
-            { "name": "identity", "state": "running", "incarnation": 2, "restarts": 1,
-              "children": [] },
-            { "name": "inference", "state": "running", "incarnation": 1, "restarts": 0,
-              "children": [{ "name": "edge", "state": "failed", "incarnation": 9, "restarts": 8,
-                             "children": [] }] },
-        ]})
+    fn tree() -> ActorTree {
+        let actor = |name: &str, state: &str, restarts: u64, children: &[Value]| {
+            json!({
+                "name": name, "state": state, "incarnation": restarts + 1, "restarts": restarts,
+                "children": children, "queue_depth": 0, "queue_depth_max": 1, "critical": false,
+                "handled": [], "failures": [], "callers": {}, "processes": [],
+            })
+        };
+        let edge = actor("edge", "failed", 8, &[]);
+        let actors =
+            [actor("identity", "running", 1, &[]), actor("inference", "running", 0, &[edge])];
+        serde_json::from_value(json!({ "actors": actors })).unwrap()
     }
 
     #[test]

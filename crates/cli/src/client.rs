@@ -3,12 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_api::ws::ClientMessage;
 use bizra_domain::ledger::KEY_PREFIX;
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_store::token_file::TokenError;
 use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Upgraded, Url};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -103,6 +107,28 @@ impl NodeClient {
         self.get_with_query(path, &[]).await
     }
 
+    /// Sends a GET request and parses the response.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, the status is not 200, or the body is not a `T`.
+    pub(crate) async fn get_as<T: DeserializeOwned>(&self, path: &[&str]) -> Result<T, CliError> {
+        self.parse(&self.get(path).await?)
+    }
+
+    /// Parses a response body of this node.
+    ///
+    /// # Errors
+    /// Fails if `body` is not a `T`.
+    pub(crate) fn parse<T: DeserializeOwned>(&self, body: &Value) -> Result<T, CliError> {
+        T::deserialize(body).map_err(|error| {
+            // The error may quote the response.
+            let error = printable::escape_line(&error.to_string());
+            self.protocol_error(format!(
+                "{error}; the versions of the node and of bizra may differ"
+            ))
+        })
+    }
+
     /// Sends a GET request with query parameters.
     ///
     /// # Errors
@@ -137,7 +163,11 @@ impl NodeClient {
     ///
     /// # Errors
     /// Fails if the node is unreachable or the status is not 200.
-    pub(crate) async fn post(&self, path: &[&str], body: &Value) -> Result<Value, CliError> {
+    pub(crate) async fn post(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+    ) -> Result<Value, CliError> {
         self.post_with_timeout(path, body, REQUEST_TIMEOUT).await
     }
 
@@ -148,10 +178,10 @@ impl NodeClient {
     pub(crate) async fn post_with_timeout(
         &self,
         path: &[&str],
-        body: &Value,
+        body: &impl Serialize,
         timeout: Duration,
     ) -> Result<Value, CliError> {
-        require_ok(self.send(Method::POST, path, Some(body), timeout).await?)
+        require_ok(self.send(Method::POST, path, Some(&json!(body)), timeout).await?)
     }
 
     /// Sends a DELETE request.
@@ -308,7 +338,7 @@ impl NodeClient {
         let stream = response.upgrade().await.map_err(|error| self.transport_error(&error))?;
         let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
         for topic in topics {
-            let frame = json!({ "type": "subscribe", "topic": topic }).to_string();
+            let frame = json!(ClientMessage::Subscribe { topic: (*topic).to_owned() }).to_string();
             let sent = socket.send(Message::text(frame)).await;
             sent.map_err(|error| self.protocol_error(error.to_string()))?;
         }
@@ -520,6 +550,18 @@ mod tests {
                 assert_eq!(error.exit_code(), 1);
                 assert!(error.to_string().contains("chmod 600"), "{error}");
             }
+        }
+    }
+
+    #[test]
+    fn a_response_of_another_shape_is_reported_as_a_version_mismatch() {
+        let client = target("http://127.0.0.1:1").client().unwrap();
+        for body in
+            [json!(null), json!([1]), json!({ "results": 3 }), json!({ "profile": "\u{1b}" })]
+        {
+            let error = client.parse::<bizra_api::gates::GatesCheckResponse>(&body).unwrap_err();
+            let text = error.to_string();
+            assert!(text.contains("may differ") && !text.contains('\u{1b}'), "{text}");
         }
     }
 

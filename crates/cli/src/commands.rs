@@ -3,11 +3,16 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
+use bizra_api::actors::InjectFaultRequest;
+use bizra_api::envelope::EraseEnvelopesRequest;
+use bizra_api::federation::MachineName;
+use bizra_api::gates::GatesCheckRequest;
 use bizra_domain::fault::InjectableFault;
 use bizra_proof::json;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use jiff::Timestamp;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::args::{
@@ -106,8 +111,12 @@ async fn dispatch(
             models::run(command, target, output).await
         }
         Command::Models(ModelsArgs { command: None }) => {
-            let models = target.client()?.get(&["inference", "models"]).await?;
-            output.print(&models, show::format_models)
+            let client = target.client()?;
+            output.print_response(
+                &client,
+                &client.get(&["inference", "models"]).await?,
+                show::format_models,
+            )
         }
         Command::CheckEndpoint(args) => crate::endpoint::run(args, target, output).await,
         Command::Engine(command) => engine::run(command, target, output).await,
@@ -137,7 +146,7 @@ async fn dispatch(
         }
         Command::Rename { name } => {
             let renamed =
-                target.client()?.post(&["federation", "name"], &json!({ "name": name })).await?;
+                target.client()?.post(&["federation", "name"], &MachineName { name }).await?;
             output.print(&renamed, show::format_key_value_lines)
         }
         Command::Remove { node } => {
@@ -182,6 +191,18 @@ impl CommandOutputStreams<'_> {
         self.out.write_all(text.as_bytes())?;
         self.out.flush()?;
         Ok(0)
+    }
+
+    /// Prints a response of the node: unchanged with `--json`, otherwise parsed and formatted by `show`. Returns exit
+    /// code 0.
+    pub(super) fn print_response<T: DeserializeOwned>(
+        &mut self,
+        client: &NodeClient,
+        body: &Value,
+        show: impl FnOnce(&T) -> String,
+    ) -> Result<u8, CliError> {
+        let text = if self.is_json { String::new() } else { show(&client.parse(body)?) };
+        self.print(body, |_| text.clone())
     }
 
     /// Prints a JSON result and returns exit code 0 if its boolean field `key` is `true`, otherwise 1.
@@ -237,11 +258,11 @@ async fn run_envelope_command(
         }
         EnvelopeCommand::Export(args) => envelope::export(args, &target.client()?, output).await,
         EnvelopeCommand::Erase { ids, key, all } => {
-            let body = json_object_omitting_none([
-                ("ids", (!ids.is_empty()).then(|| ids.into())),
-                ("key", key.map(Value::from)),
-                ("all", all.then_some(true.into())),
-            ]);
+            let body = EraseEnvelopesRequest {
+                ids: (!ids.is_empty()).then_some(ids),
+                key,
+                all: all.then_some(true),
+            };
             let erased = target
                 .client()?
                 .post_with_timeout(&["pci", "envelopes", "erase"], &body, ERASE_TIMEOUT)
@@ -252,8 +273,9 @@ async fn run_envelope_command(
             let mut query = vec![("limit", limit.to_string())];
             query.extend(since.map(|since| ("since", since)));
             query.extend(after.map(|after| ("after", after)));
-            let page = target.client()?.get_with_query(&["pci", "envelopes"], &query).await?;
-            output.print(&page, show::format_envelope_log)
+            let client = target.client()?;
+            let page = client.get_with_query(&["pci", "envelopes"], &query).await?;
+            output.print_response(&client, &page, show::format_envelope_log)
         }
     }
 }
@@ -266,10 +288,10 @@ async fn run_health(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match client.get(&["health"]).await {
-        Ok(health) => say.print(&health, show::format_health),
+        Ok(health) => say.print_response(client, &health, show::format_health),
         // A 503 response still names the unhealthy actor.
         Err(CliError::Refused { status: 503, body }) if body["status"].is_string() => {
-            say.print(&body, show::format_health)?;
+            say.print_response(client, &body, show::format_health)?;
             Ok(1)
         }
         Err(error) => Err(error),
@@ -282,11 +304,11 @@ async fn run_actors(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if let Some(ActorsCommand::Stop { name, kind }) = args.command {
-        let body = kind.map_or(json!({}), |kind| json!({ "kind": kind.as_str() }));
+        let body = InjectFaultRequest { kind: kind.map(|kind| kind.as_str().to_owned()) };
         let stopped = client.post(&["actors", &name, "stop"], &body).await?;
         return output.print(&stopped, show::format_key_value_lines);
     }
-    output.print(&client.get(&["actors"]).await?, show::format_actor_tree)
+    output.print_response(client, &client.get(&["actors"]).await?, show::format_actor_tree)
 }
 
 async fn run_constitution(
@@ -331,16 +353,19 @@ async fn run_gates(
     // The `check` profile rejects content without an Ihsan score.
     let profile = profile.or(ihsan.is_none().then(|| "inference-output".to_owned()));
     let sources = sources.iter().map(|path| read_text(path)).collect::<Result<Vec<_>, _>>()?;
-    let body = json_object_omitting_none([
-        ("content", Some(json!(text_or_stdin(content)?))),
-        ("snr_score", snr.map(Value::from)),
-        ("ihsan_score", ihsan.map(Value::from)),
-        ("content_type", content_type.map(Value::from)),
-        ("profile", profile.map(Value::from)),
-        ("sources", (!sources.is_empty()).then(|| json!(sources))),
-    ]);
-    let checked = target.client()?.post(&["pci", "gates", "check"], &body).await?;
-    say.print_pass_fail_result(&checked, "passed", show::format_gate_results)
+    let body = GatesCheckRequest {
+        content: Some(text_or_stdin(content)?),
+        snr_score: snr,
+        ihsan_score: ihsan,
+        content_type,
+        profile,
+        sources: (!sources.is_empty()).then_some(sources),
+        ..GatesCheckRequest::default()
+    };
+    let client = target.client()?;
+    let checked = client.post(&["pci", "gates", "check"], &body).await?;
+    say.print_response(&client, &checked, show::format_gate_results)?;
+    Ok(u8::from(checked["passed"] != true))
 }
 
 /// Prints `text` with secrets replaced by placeholders. The placeholders differ from those of a running node, which

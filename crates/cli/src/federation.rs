@@ -3,10 +3,17 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use bizra_api::chain::ChainStatus;
+use bizra_api::federation::{
+    FederationStatus, InviteRequest, InviteResponse, JoinRequest, PeerListResponse, ProposalPage,
+};
 use bizra_domain::chain::CommitCertificate;
 use bizra_domain::consensus::SignedProposalDecision;
 use bizra_domain::federation::RecordedProposal;
+use bizra_domain::gossip::Peer;
+use bizra_domain::gossip::roster::MemberRole;
 use bizra_terminal::error::CliError;
+use bizra_terminal::printable;
 use serde_json::{Value, json};
 
 use crate::args::{FederationCommand, InviteArgs};
@@ -44,9 +51,9 @@ pub(super) async fn run(
         FederationCommand::Proposals { limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
             query.extend(after.map(|after| ("after", after)));
-            let page =
-                target.client()?.get_with_query(&["federation", "proposals"], &query).await?;
-            say.print(&page, format_proposal_table)
+            let client = target.client()?;
+            let page = client.get_with_query(&["federation", "proposals"], &query).await?;
+            say.print_response(&client, &page, format_proposal_table)
         }
         FederationCommand::Proposal { id, verify: false } => {
             let record = target.client()?.get(&["federation", "proposals", &id]).await?;
@@ -77,7 +84,12 @@ pub(super) async fn list_peers(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let peers = client.get(&["federation", "peers"]).await?;
-    output.print(&peers, format_peer_table)
+    output.print_response(client, &peers, format_peer_table)
+}
+
+/// Fetches the other members of the federation.
+pub(super) async fn fetch_peers(client: &NodeClient) -> Result<Vec<Peer>, CliError> {
+    Ok(client.get_as::<PeerListResponse>(&["federation", "peers"]).await?.peers)
 }
 
 /// Creates an invitation and prints the join command. With `--wait` or in a terminal, waits for the peers to join.
@@ -87,20 +99,20 @@ pub(super) async fn invite(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let InviteArgs { duration, admin, uses, wait } = args;
-    let known = client.get(&["federation", "peers"]).await?;
-    let body = json!({ "seconds": duration.as_secs().max(1), "uses": uses, "role": admin.then_some("admin") });
+    let known = fetch_peers(client).await?;
+    let seconds = u32::try_from(duration.as_secs().max(1)).unwrap_or(u32::MAX);
+    let body = InviteRequest {
+        seconds: Some(seconds),
+        uses: Some(uses),
+        role: admin.then_some(MemberRole::Admin),
+    };
     let made = client.post(&["federation", "invitations"], &body).await?;
-    output.print(&made, |made| {
-        format!("bizra join {}\n", show::format_json_for_terminal(&made["invitation"]))
+    output.print_response(client, &made, |made: &InviteResponse| {
+        format!("bizra join {}\n", show::format_cell(&made.invitation))
     })?;
     if !output.is_json {
-        let status = client.get(&["federation", "status"]).await?;
-        let addresses = status["listen_addrs"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .map(show::format_json_for_terminal);
-        let addresses = addresses.collect::<Vec<_>>().join(", ");
+        let status: FederationStatus = client.get_as(&["federation", "status"]).await?;
+        let addresses = show::format_cell(&status.listen_addrs);
         writeln!(
             output.errors,
             "This node accepts connections from members at {addresses} until you run bizra leave."
@@ -113,23 +125,19 @@ pub(super) async fn invite(
         output.errors,
         "Run this on the other machine while its node is running. Waiting ..."
     )?;
-    let node_ids = |peers: &Value| -> Vec<Value> {
-        let peers = peers["peers"].as_array().into_iter().flatten();
-        peers.map(|peer| peer["node_id"].clone()).collect()
-    };
-    let (mut known, mut joined, end) = (node_ids(&known), 0, Instant::now() + duration);
+    let mut known: Vec<String> = known.into_iter().map(|peer| peer.node_id).collect();
+    let (mut joined, end) = (0, Instant::now() + duration);
     while joined < uses {
         if Instant::now() > end {
             writeln!(output.errors, "The invitation has expired; run bizra invite again.")?;
             return Ok(1);
         }
         tokio::time::sleep(JOIN_POLL_INTERVAL).await;
-        let now = client.get(&["federation", "peers"]).await?;
-        for peer in now["peers"].as_array().into_iter().flatten() {
-            if !known.contains(&peer["node_id"]) {
+        for peer in fetch_peers(client).await? {
+            if !known.contains(&peer.node_id) {
                 joined += 1;
-                known.push(peer["node_id"].clone());
-                writeln!(output.errors, "{} joined.", peer_label(peer))?;
+                writeln!(output.errors, "{} joined.", peer_label(&peer))?;
+                known.push(peer.node_id);
             }
         }
     }
@@ -145,23 +153,22 @@ pub(super) async fn join(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let joined = client.post(&["federation", "join"], &json!({ "invitation": invitation })).await?;
-    output.print(&joined, |joined| {
-        let peers = joined["peers"].as_array().into_iter().flatten();
-        let names: Vec<String> = peers.map(peer_label).collect();
+    let body = JoinRequest { invitation: invitation.to_owned() };
+    let joined = client.post(&["federation", "join"], &body).await?;
+    output.print_response(client, &joined, |joined: &PeerListResponse| {
+        let names: Vec<String> = joined.peers.iter().map(peer_label).collect();
         format!("Joined {}. bizra peers shows their models.\n", names.join(", "))
     })
 }
 
 /// Returns the name of the peer that generated `response`, if a peer did.
 pub(super) async fn serving_peer_name(client: &NodeClient, response: &Value) -> Option<String> {
-    let backend = &response["attempts"].as_array()?.last()?["backend"];
+    let backend = response["attempts"].as_array()?.last()?["backend"].as_str()?;
     if response["tier"] != "Pool" {
         return None;
     }
-    let peers = client.get(&["federation", "peers"]).await.ok()?;
-    let peer = peers["peers"].as_array()?.iter().find(|peer| peer["backend"] == *backend)?;
-    peer["name"].as_str().map(str::to_owned)
+    let mut peers = fetch_peers(client).await.ok()?.into_iter();
+    peers.find(|peer| peer.backend.as_deref() == Some(backend)).map(|peer| peer.name)
 }
 
 /// Removes a member, given by name or node id prefix, and prints all members that were removed.
@@ -170,16 +177,11 @@ pub(super) async fn remove_member(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let peers =
-        async || Ok::<_, CliError>(client.get(&["federation", "peers"]).await?["peers"].take());
-    let before = peers().await?;
-    let node_id = resolve_node_id(node, &before)?;
-    let removed = client.delete(&["federation", "peers", &node_id]).await?;
-    let after = peers().await?;
-    let stays = |peer: &Value| {
-        after.as_array().into_iter().flatten().any(|it| it["peer_id"] == peer["peer_id"])
-    };
-    let gone = before.as_array().into_iter().flatten().filter(|peer| !stays(peer));
+    let before = fetch_peers(client).await?;
+    let node_id = resolve_peer(node, &before)?.node_id.as_str();
+    let removed = client.delete(&["federation", "peers", node_id]).await?;
+    let after = fetch_peers(client).await?;
+    let gone = before.iter().filter(|peer| after.iter().all(|it| it.peer_id != peer.peer_id));
     let gone: String = gone.map(|peer| format!("{} was removed.\n", peer_label(peer))).collect();
     output.print(&removed, |_| gone.clone())
 }
@@ -197,7 +199,7 @@ pub(super) async fn set_member_blocked(
         true => (client.post(&path, &json!({})).await?, "blocked on this node"),
         false => (client.delete(&path).await?, "no longer blocked"),
     };
-    say.print(&peer, |peer| format!("{} is {state}.\n", peer_label(peer)))
+    say.print_response(client, &peer, |peer| format!("{} is {state}.\n", peer_label(peer)))
 }
 
 /// Restores trust in a federation member whose answers failed verification.
@@ -208,7 +210,9 @@ pub(super) async fn restore_member_trust(
 ) -> Result<u8, CliError> {
     let node_id = fetch_member_node_id(node, client).await?;
     let forgiven = client.post(&["federation", "peers", &node_id, "forgive"], &json!({})).await?;
-    output.print(&forgiven, |forgiven| format!("{} is trusted again.\n", peer_label(forgiven)))
+    output.print_response(client, &forgiven, |forgiven| {
+        format!("{} is trusted again.\n", peer_label(forgiven))
+    })
 }
 
 /// Resolves a member's name or node id prefix to its node id.
@@ -216,21 +220,27 @@ pub(super) async fn fetch_member_node_id(
     node: &str,
     client: &NodeClient,
 ) -> Result<String, CliError> {
-    resolve_node_id(node, &client.get(&["federation", "peers"]).await?["peers"])
+    Ok(resolve_peer(node, &fetch_peers(client).await?)?.node_id.clone())
 }
 
-/// Resolves a name or node id prefix to a node id, among the JSON array of peers `peer_list`.
-pub(super) fn resolve_node_id(name_or_id: &str, peer_list: &Value) -> Result<String, CliError> {
-    let peers = peer_list.as_array().into_iter().flatten();
-    let is_meant = |peer: &&Value| {
-        let begins = peer["node_id"].as_str().is_some_and(|id| id.starts_with(name_or_id));
-        peer["name"] == name_or_id || (begins && name_or_id.len() >= SHORT_ID_DIGITS)
+/// Finds a peer by its name or node id prefix.
+pub(super) fn resolve_peer<'a>(name_or_id: &str, peers: &'a [Peer]) -> Result<&'a Peer, CliError> {
+    resolve_member(name_or_id, peers, |it| (&it.name, &it.node_id))
+}
+
+/// Finds one of `members` by its name or node id prefix.
+pub(super) fn resolve_member<'a, T>(
+    name_or_id: &str,
+    members: &'a [T],
+    name_and_id: impl Fn(&'a T) -> (&'a String, &'a String),
+) -> Result<&'a T, CliError> {
+    let is_meant = |member: &&'a T| {
+        let (name, id) = name_and_id(member);
+        name == name_or_id || (id.starts_with(name_or_id) && name_or_id.len() >= SHORT_ID_DIGITS)
     };
-    let same: Vec<&Value> = peers.filter(is_meant).collect();
+    let same: Vec<&T> = members.iter().filter(is_meant).collect();
     match same[..] {
-        [peer, ..] if same.iter().all(|it| it["node_id"] == peer["node_id"]) => {
-            Ok(show::format_json_for_terminal(&peer["node_id"]))
-        }
+        [first, ..] if same.iter().all(|it| name_and_id(it).1 == name_and_id(first).1) => Ok(first),
         [] => {
             let error = format!("peer not found: {name_or_id}; see bizra peers");
             Err(CliError::Usage(error))
@@ -244,10 +254,9 @@ pub(super) fn resolve_node_id(name_or_id: &str, peer_list: &Value) -> Result<Str
 
 /// Whether the federation runs consensus (has a genesis document) but too few validators are reachable for a quorum.
 async fn lacks_quorum(client: &NodeClient) -> bool {
-    let chain = client.get(&["federation", "chain"]).await.unwrap_or_default();
-    let heard =
-        chain["validators"].as_array().into_iter().flatten().filter(|it| !it["height"].is_null());
-    !chain["federation"].is_null() && Some(heard.count() as u64) < chain["quorum"].as_u64()
+    let chain: ChainStatus = client.get_as(&["federation", "chain"]).await.unwrap_or_default();
+    let heard = chain.validators.iter().filter(|it| it.height.is_some());
+    chain.federation.is_some() && heard.count() < chain.quorum
 }
 
 /// Leaves the federation.
@@ -266,12 +275,8 @@ pub(super) async fn leave(
 }
 
 /// Formats a peer as its name and abbreviated node id.
-pub(super) fn peer_label(peer: &Value) -> String {
-    let (name, node_id) = (
-        show::format_json_for_terminal(&peer["name"]),
-        show::format_json_for_terminal(&peer["node_id"]),
-    );
-    format!("{name} ({})", node_id.get(..SHORT_ID_DIGITS).unwrap_or_default())
+pub(super) fn peer_label(peer: &Peer) -> String {
+    printable::escape_line(&format!("{} ({:.SHORT_ID_DIGITS$})", peer.name, peer.node_id))
 }
 
 /// Verifies a consensus decision, given as a proposal record or as its vote certificate alone, and returns the result
@@ -305,19 +310,32 @@ fn verify_consensus_decision(value: &Value) -> Value {
     }
 }
 
-pub(super) fn format_peer_table(response: &Value) -> String {
+pub(super) fn format_peer_table(list: &PeerListResponse) -> String {
     let header =
         ["NAME", "STATE", "RTT MS", "TRUST", "MODELS", "ROLE", "INVITED BY", "NODE ID", "NOTE"];
-    let keys =
-        ["name", "state", "rtt_ms", "score", "models", "role", "invited_by", "node_id", "note"];
-    show::format_json_array_as_table(&response["peers"], &header, &keys)
+    let rows = list.peers.iter().map(|it| {
+        show::row![
+            it.name,
+            it.state,
+            it.rtt_ms,
+            it.score,
+            it.models,
+            it.role,
+            it.invited_by,
+            it.node_id,
+            it.note
+        ]
+    });
+    show::format_rows(&header, rows)
 }
 
-fn format_proposal_table(answer: &Value) -> String {
-    let header = ["PROPOSED", "STATUS", "HEIGHT", "PATTERN", "ID"];
-    let keys = ["proposed_at", "status", "height", "pattern_id", "proposal_id"];
-    show::format_json_array_as_table(&answer["proposals"], &header, &keys)
-        + &show::next_page_hint(answer)
+fn format_proposal_table(page: &ProposalPage) -> String {
+    let rows = page
+        .proposals
+        .iter()
+        .map(|it| show::row![it.proposed_at, it.status, it.height, it.pattern_id, it.proposal_id]);
+    show::format_rows(&["PROPOSED", "STATUS", "HEIGHT", "PATTERN", "ID"], rows)
+        + &show::next_page_hint(page.next.as_deref())
 }
 
 #[cfg(test)]
@@ -354,11 +372,11 @@ mod tests {
     #[test]
     fn lists_are_shown_in_lines() {
         let page = json!({ "proposals": [committed().summary_json()], "next": "prop_1" });
-        let text = format_proposal_table(&page);
+        let text = format_proposal_table(&serde_json::from_value(page).unwrap());
         assert!(
             text.contains("committed") && text.ends_with("for more: --after prop_1\n"),
             "{text}"
         );
-        assert_eq!(format_peer_table(&json!({ "peers": [] })).lines().count(), 1);
+        assert_eq!(format_peer_table(&PeerListResponse { peers: Vec::new() }).lines().count(), 1);
     }
 }

@@ -1,10 +1,11 @@
 //! `bizra findings` and `bizra why`: alerts and failure timelines from the node's anomaly detection.
 
+use bizra_api::findings::{FindingList, LastFailureExplanation, SilenceRequest};
 use bizra_hunter::AnomalyAlert;
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
@@ -42,19 +43,18 @@ pub(super) async fn run(
         let finding = client
             .post(
                 &["findings", &id.to_string(), "silence"],
-                &json!({ "reason": reason, "hours": hours }),
+                &SilenceRequest { reason, hours: Some(hours) },
             )
             .await?;
         return output.print(&finding, |_| format!("Finding {id} is silenced for {hours} h.\n"));
     }
     let mut list = client.get(&["findings"]).await?;
-    let mut findings: Vec<AnomalyAlert> = serde_json::from_value(list["findings"].clone())
-        .map_err(|it| client.protocol_error(it.to_string()))?;
+    let FindingList { mut findings, series, .. } = client.parse(&list)?;
     let count = findings.len();
     findings.retain(|it| args.all || it.resolved_ms.is_none() && it.silenced.is_none());
     findings.sort_by_key(|it| (it.group, it.signal));
     list["findings"] = json!(findings);
-    output.print(&list, |list| {
+    output.print(&list, |_| {
         let mut shown = String::new();
         for group in findings.chunk_by(|a, b| a.group == b.group) {
             if group.len() > 1 {
@@ -69,10 +69,7 @@ pub(super) async fn run(
             shown += "\n";
         }
         if findings.is_empty() {
-            shown += &format!(
-                "No findings in {} monitored series.\n",
-                show::format_json_for_terminal(&list["series"])
-            );
+            shown += &format!("No findings in {series} monitored series.\n");
         }
         if count > findings.len() {
             shown +=
@@ -86,8 +83,7 @@ fn alert_to_table_rows(finding: &AnomalyAlert, url: &str) -> Vec<Vec<String>> {
     let most = finding.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
     let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
     let bars: String = finding.evidence.iter().filter_map(|it| bar(it.value)).collect();
-    let title =
-        format!("{} {}", finding.id, show::format_json_for_terminal(&json!(finding.severity)));
+    let title = format!("{} {}", finding.id, show::format_cell(&finding.severity));
     let rows = [
         (&*title, Some(finding.summary.clone())),
         (
@@ -111,11 +107,11 @@ pub(super) async fn print_failure_timeline(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    output.print(&client.get(&["why"]).await?, |answer| {
-        let row = |it: &Value| vec![format_time_ago(it["at_ms"].as_u64().unwrap_or_default()), show::format_json_for_terminal(&it["summary"])];
-        match answer["chain"].as_array().filter(|chain| !chain.is_empty()) {
-            Some(chain) => format!("Around the last failure, likely causes first:\n{}", show::format_table(&chain.iter().map(row).collect::<Vec<_>>())),
-            None => "No failures since the node or its hunter actor started. The last few seconds have not been analysed yet.\n".to_owned(),
+    output.print_response(client, &client.get(&["why"]).await?, |why: &LastFailureExplanation| {
+        let rows: Vec<_> = why.chain.iter().map(|it| show::row![format_time_ago(it.at_ms), it.summary]).collect();
+        match rows.is_empty() {
+            false => format!("Around the last failure, likely causes first:\n{}", show::format_table(&rows)),
+            true => "No failures since the node or its hunter actor started. The last few seconds have not been analysed yet.\n".to_owned(),
         }
     })
 }

@@ -4,6 +4,10 @@
 use std::io::Read;
 use std::path::Path;
 
+use bizra_api::identity::{
+    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, IdentityWithRotation,
+    KeystoreResponse, RotateIdentityRequest, SignRequest, SignatureVerifyRequest,
+};
 use bizra_config::{Config, ValueSource};
 use bizra_os::{clock, private_file};
 use bizra_proof::id::NodeId;
@@ -14,11 +18,12 @@ use bizra_store::keystore::{FILE_BYTES_MAX, Keystore};
 use bizra_store::lock::{DirLock, LockError};
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::args::{IdentityCommand, KeystoreCommand};
 use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::commands::{CommandOutputStreams, json_object_omitting_none, open_input, text_or_stdin};
+use crate::commands::{CommandOutputStreams, open_input, text_or_stdin};
 use crate::show;
 use crate::target::running_node_address;
 
@@ -40,42 +45,51 @@ pub(super) async fn run_identity_command(
 ) -> Result<u8, CliError> {
     match command {
         IdentityCommand::Sign { message, raw } => {
-            let body = json!({ "message": text_or_stdin(message)?, "raw": raw });
+            let body = SignRequest {
+                message: Some(text_or_stdin(message)?),
+                message_b64: None,
+                raw: Some(raw),
+            };
             let signed = target.client()?.post(&["identity", "sign"], &body).await?;
             output.print(&signed, show::format_key_value_lines)
         }
         IdentityCommand::Verify { message, signature, public_key } => {
-            let body = json!({
-                "message": text_or_stdin(message)?,
-                "signature": signature,
-                "public_key": public_key,
-            });
+            let body = SignatureVerifyRequest {
+                message: Some(text_or_stdin(message)?),
+                message_b64: None,
+                signature,
+                public_key,
+            };
             let verified = target.client()?.post(&["identity", "verify"], &body).await?;
             output.print_pass_fail_result(&verified, "valid", show::format_key_value_lines)
         }
-        IdentityCommand::List => {
-            let listed = match choose_keystore_access(target, false).await? {
-                SigningKeyAccess::Node(node) => node.get("identity").await?,
-                SigningKeyAccess::Directory(directory) => {
-                    let all = directory.unlock_keystore()?.read_identities()?;
-                    let all =
-                        all.iter().map(|identity| identity_json_with_key_rotation(&identity.info));
-                    json!({ "identities": all.collect::<Vec<_>>() })
-                }
-            };
-            output.print(&listed, show::format_identities)
-        }
+        IdentityCommand::List => match choose_keystore_access(target, false).await? {
+            SigningKeyAccess::Node(node) => {
+                let client = node.client.clone();
+                output.print_response(
+                    &client,
+                    &node.get("identity").await?,
+                    show::format_identities,
+                )
+            }
+            SigningKeyAccess::Directory(directory) => {
+                let all = directory.unlock_keystore()?.read_identities()?;
+                let identities = all.iter().map(|it| IdentityWithRotation {
+                    identity: it.info.clone().into(),
+                    rotation: it.info.rotation.as_ref().map(|record| record.to_json()),
+                });
+                let listed = KeystoreResponse { identities: identities.collect() };
+                output.print(&json!(listed), |_| show::format_identities(&listed))
+            }
+        },
         IdentityCommand::Generate { label, idle } => {
             let made = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
-                    let body = json_object_omitting_none([
-                        ("label", label.map(Value::from)),
-                        ("activate", Some(json!(!idle))),
-                    ]);
+                    let body = IdentityGenerateRequest { label, activate: Some(!idle) };
                     node.post("generate", &body).await?
                 }
                 SigningKeyAccess::Directory(directory) => {
-                    to_json(&directory.unlock_keystore()?.generate_identity(label, !idle)?).into()
+                    to_json(directory.unlock_keystore()?.generate_identity(label, !idle)?)
                 }
             };
             output.print(&made, show::format_key_value_lines)
@@ -83,10 +97,11 @@ pub(super) async fn run_identity_command(
         IdentityCommand::Activate { node_id } => {
             let activated = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
-                    node.post("activate", &json!({ "node_id": node_id.to_hex() })).await?
+                    node.post("activate", &ActivateIdentityRequest { node_id: node_id.to_hex() })
+                        .await?
                 }
                 SigningKeyAccess::Directory(directory) => {
-                    to_json(&directory.unlock_keystore()?.activate(node_id)?).into()
+                    to_json(directory.unlock_keystore()?.activate(node_id)?)
                 }
             };
             output.print(&activated, show::format_key_value_lines)
@@ -94,17 +109,12 @@ pub(super) async fn run_identity_command(
         IdentityCommand::Rotate { label } => {
             let rotated = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
-                    node.post(
-                        "rotate",
-                        &json_object_omitting_none([("label", label.map(Value::from))]),
-                    )
-                    .await?
+                    node.post("rotate", &RotateIdentityRequest { label }).await?
                 }
                 SigningKeyAccess::Directory(directory) => {
                     let rotated = directory.unlock_keystore()?.rotate(label, clock::now_ms())?;
-                    let mut told = to_json(&rotated.new);
-                    told.insert("rotation".to_owned(), rotated.rotation.to_json());
-                    told.into()
+                    let rotation = Some(rotated.rotation.to_json());
+                    json!(IdentityWithRotation { identity: rotated.new.into(), rotation })
                 }
             };
             output.print(&rotated, show::format_key_rotation)
@@ -151,7 +161,7 @@ fn run_keystore_command(
                 "passphrase for the exported key",
                 EXPORT_PASSPHRASE_HINT,
             )?;
-            Ok(to_json(&keystore.import(&export, &passphrase, label)?).into())
+            Ok(to_json(keystore.import(&export, &passphrase, label)?))
         }
         KeystoreCommand::Encrypt => {
             let keystore = &directory.keystore;
@@ -212,7 +222,7 @@ impl IdentityApiClient {
         answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
 
-    async fn post(self, path: &str, body: &Value) -> Result<Value, CliError> {
+    async fn post(self, path: &str, body: &impl Serialize) -> Result<Value, CliError> {
         let answer = self.client.post(&["identity", path], body).await;
         answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
@@ -305,21 +315,8 @@ async fn choose_keystore_access(
 }
 
 /// Serializes an identity in the format of the node's API.
-fn to_json(info: &IdentityInfo) -> Map<String, Value> {
-    let members = [
-        ("node_id", json!(info.node_id.to_hex())),
-        ("public_key", json!(info.public_key.to_hex())),
-        ("label", json!(info.label)),
-        ("active", json!(info.is_active)),
-    ];
-    members.map(|(member, value)| (member.to_owned(), value)).into_iter().collect()
-}
-
-fn identity_json_with_key_rotation(info: &IdentityInfo) -> Value {
-    let mut told = to_json(info);
-    let record = info.rotation.as_ref().map_or(Value::Null, |record| record.to_json());
-    told.insert("rotation".to_owned(), record);
-    told.into()
+fn to_json(info: IdentityInfo) -> Value {
+    json!(IdentityResponse::from(info))
 }
 
 /// Verifies all rotation records in a file: a single record, an array, or the output of `rotate` or `list`.

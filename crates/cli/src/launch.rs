@@ -6,6 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
 use bizra_os::program::find_executable;
 use bizra_terminal::error::CliError;
 use clap::{Args, ValueEnum};
@@ -73,10 +74,9 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = target.client()?;
-    let listed = client.get(&["inference", "models"]).await?;
-    let model = choose_model(&listed["models"], args.model.as_deref())?;
-    let name = model["name"].as_str().unwrap_or_default();
-    let context = model["context_length"].as_u64();
+    let listed: DiscoveredModelList = client.get_as(&["inference", "models"]).await?;
+    let model = choose_model(&listed.models, args.model.as_deref())?;
+    let (name, context) = (model.name.as_str(), model.context_length.map(|tokens| tokens as u64));
     if let Some(context) = context.filter(|context| *context < RECOMMENDED_CONTEXT_TOKENS) {
         writeln!(
             output.errors,
@@ -108,12 +108,12 @@ pub(super) async fn run(
 
 /// Returns the requested model, or by default the first one that is suitable for a coding agent.
 fn choose_model<'m>(
-    models: &'m Value,
+    models: &'m [DiscoveredModel],
     requested_name: Option<&str>,
-) -> Result<&'m Value, CliError> {
-    let mut models = models.as_array().into_iter().flatten();
+) -> Result<&'m DiscoveredModel, CliError> {
+    let mut models = models.iter();
     match requested_name {
-        Some(name) => models.find(|model| model["name"] == name).ok_or_else(|| {
+        Some(name) => models.find(|model| model.name == name).ok_or_else(|| {
             CliError::Usage(format!(
                 "model not available: {name} (see bizra models); if it is in the catalogue, \
                  pull it first: bizra models pull {name}"
@@ -130,9 +130,9 @@ fn choose_model<'m>(
 
 /// Whether a model can drive a coding agent: it is available, supports tool calls and has a context of at least 16,384
 /// tokens. An agent's system prompt alone takes 10,000.
-fn can_run_coding_agent(model: &Value) -> bool {
-    let has_room = model["context_length"].as_u64().is_none_or(|tokens| tokens >= 16_384);
-    model["calls_tools"] == true && model["available"] == true && has_room
+fn can_run_coding_agent(model: &DiscoveredModel) -> bool {
+    let has_room = model.context_length.is_none_or(|tokens| tokens >= 16_384);
+    model.calls_tools && model.available && has_room
 }
 
 /// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the coding agents' default of 32,000.
@@ -225,14 +225,20 @@ mod tests {
 
     #[test]
     fn the_first_model_that_calls_tools_is_chosen_unless_one_is_named() {
-        let model = |name: &str, calls_tools: bool, available: bool| json!({ "name": name, "calls_tools": calls_tools, "available": available });
-        let models =
-            json!([model("a", false, true), model("b", true, false), model("c", true, true)]);
-        let chosen = |asked| choose_model(&models, asked).ok().map(|model| model["name"].clone());
+        let model = |name: &str, calls_tools: bool, available: bool| -> DiscoveredModel {
+            let model = json!({
+                "name": name, "calls_tools": calls_tools, "available": available, "tier": "Edge",
+                "backend": "edge", "loaded": false, "reads_images": false, "decides": false,
+                "capabilities": [], "last_seen": 0,
+            });
+            serde_json::from_value(model).unwrap()
+        };
+        let models = [model("a", false, true), model("b", true, false), model("c", true, true)];
+        let chosen = |asked| choose_model(&models, asked).ok().map(|model| model.name.clone());
         assert_eq!(chosen(None), Some("c".into()));
         assert_eq!(chosen(Some("a")), Some("a".into()));
         assert_eq!(chosen(Some("d")), None);
-        assert!(choose_model(&json!([model("a", false, true)]), None).is_err());
+        assert!(choose_model(&[model("a", false, true)], None).is_err());
     }
 
     #[test]

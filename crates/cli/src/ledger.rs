@@ -1,5 +1,9 @@
 //! `bizra keys`, `bizra usage` and `bizra pool`: API keys, quotas and usage accounting.
 
+use bizra_api::ledger::{
+    ApiKeyList, ApiKeyStatus, CreatedApiKey, MemberBalance, MemberUsageBalances, UsageReport,
+    UsageReportRow,
+};
 use bizra_domain::ledger::ApiKeyManagementError;
 use bizra_domain::ledger::levy::yearly_tax_transfers;
 use bizra_terminal::error::CliError;
@@ -10,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::client::NodeClient;
 use crate::commands::{CommandOutputStreams, json_object_omitting_none};
-use crate::federation::resolve_node_id;
+use crate::federation::{fetch_peers, resolve_member, resolve_peer};
 use crate::show;
 
 #[derive(Debug, Subcommand)]
@@ -132,13 +136,10 @@ impl KeyLimitsArgs {
             Some([word]) if word == "all" => Some(Value::Null),
             Some([word]) if word == NONE => Some(json!([])),
             Some(nodes) => {
-                let peers = &client.get(&["federation", "peers"]).await?["peers"];
-                Some(
-                    nodes
-                        .iter()
-                        .map(|node| resolve_peer_id(node, peers))
-                        .collect::<Result<_, _>>()?,
-                )
+                let peers = fetch_peers(client).await?;
+                let peer_ids =
+                    nodes.iter().map(|node| Ok(json!(resolve_peer(node, &peers)?.peer_id)));
+                Some(peer_ids.collect::<Result<Value, CliError>>()?)
             }
         };
         let named = json_object_omitting_none([
@@ -164,79 +165,75 @@ pub(super) async fn run_api_keys_command(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let find = async |name: &str| {
-        let all = client.get(&["keys"]).await?;
-        let key =
-            all["keys"].as_array().into_iter().flatten().find(|key| key["name"] == name).cloned();
+        let all: ApiKeyList = client.get_as(&["keys"]).await?;
+        let key = all.keys.into_iter().find(|key| key.name == name);
         key.ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
     };
     match command {
         KeysCommand::List => {
-            output.print(&client.get(&["keys"]).await?, |all| format_key_table(&all["keys"]))
+            output.print_response(client, &client.get(&["keys"]).await?, format_key_list)
         }
         KeysCommand::Create { name, terms, member } => {
             let mut terms = terms.merge_into(json!({}), client, output).await?;
             if let Some(member) = member {
-                let peers = &client.get(&["federation", "peers"]).await?["peers"];
-                terms["member"] = resolve_peer_id(&member, peers)?;
+                terms["member"] =
+                    json!(resolve_peer(&member, &fetch_peers(client).await?)?.peer_id);
             }
             let made = client.post(&["keys", &name], &terms).await?;
-            if made["secret"].is_string() && client.inference_credential().await == NONE {
+            let CreatedApiKey { secret, key } = client.parse(&made)?;
+            if secret.is_some() && client.inference_credential().await == NONE {
                 writeln!(
                     output.errors,
                     "Programs on this machine need no key, so local clients can bypass a key's limits. To require one, set auth.mode = \"token\" in node.toml (or BIZRA_AUTH__MODE=token) and restart the node."
                 )?;
             }
-            if made["secret"].is_null() || output.is_json {
-                return output.print(&made, |made| format_key_table(&json!([made["key"]])));
+            if secret.is_none() || output.is_json {
+                return output.print(&made, |_| format_key(&key));
             }
             writeln!(
                 output.errors,
                 "Give this to the client as its API key. It is not shown again."
             )?;
-            output.print(&made, |made| show::format_json_for_terminal(&made["secret"]) + "\n")
+            output.print(&made, |_| show::format_cell(&secret) + "\n")
         }
         KeysCommand::Show { name } => {
-            let (key, all) = (
-                find(&name).await?,
-                client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?,
-            );
-            let own = all["usage"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter(|it| it["account"] == format!("key:{name}"));
-            let answer = json!({ "key": key, "usage": own.collect::<Vec<_>>() });
-            output.print(&answer, |it| {
-                format!("{}\n{}", format_key_table(&json!([it["key"]])), format_usage_report(it))
+            let key = find(&name).await?;
+            let all = client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?;
+            let mut usage = client.parse::<UsageReport>(&all)?.usage;
+            usage.retain(|it| it.account == format!("key:{name}"));
+            output.print(&json!({ "key": key, "usage": usage }), |_| {
+                format!("{}\n{}", format_key(&key), format_usage_table(&usage))
             })
         }
         KeysCommand::Change { name, terms } => {
-            let terms =
-                terms.merge_into(find(&name).await?["terms"].clone(), client, output).await?;
-            output.print(&client.post(&["keys", &name, "terms"], &terms).await?, |key| {
-                format_key_table(&json!([key]))
-            })
+            let terms = terms.merge_into(json!(find(&name).await?.terms), client, output).await?;
+            let changed = client.post(&["keys", &name, "terms"], &terms).await?;
+            output.print_response(client, &changed, format_key)
         }
         KeysCommand::Confirm { names } => {
             let mut keys = Vec::new();
             for name in names {
                 keys.push(client.post(&["keys", &name, "confirm"], &json!({})).await?);
             }
-            output.print(&json!({ "keys": keys }), |all| format_key_table(&all["keys"]))
+            output.print_response(client, &json!({ "keys": keys }), format_key_list)
         }
         KeysCommand::Revoke { name } => output
             .print(&client.delete(&["keys", &name]).await?, |_| format!("{name} is revoked.\n")),
     }
 }
 
-/// Resolves a member's name or node id to its libp2p peer id.
-fn resolve_peer_id(node: &str, peers: &Value) -> Result<Value, CliError> {
-    let id = resolve_node_id(node, peers)?;
-    let peer = peers.as_array().into_iter().flatten().find(|peer| peer["node_id"] == id);
-    Ok(peer.map(|peer| peer["peer_id"].clone()).into())
+fn format_key(key: &ApiKeyStatus) -> String {
+    format_key_table(std::slice::from_ref(key))
 }
 
-fn format_key_table(keys: &Value) -> String {
+fn format_key_list(list: &ApiKeyList) -> String {
+    format_key_table(&list.keys)
+}
+
+fn format_key_table(keys: &[ApiKeyStatus]) -> String {
+    if keys.is_empty() {
+        return "No API keys. Create one with: bizra keys create NAME\n".to_owned();
+    }
     let header = [
         "NAME",
         "TOKENS TODAY",
@@ -247,35 +244,26 @@ fn format_key_table(keys: &Value) -> String {
         "MODELS",
         "FALLBACK",
     ];
-    let row = |key: &Value| {
-        let terms = &key["terms"];
-        let state =
-            ["expired", "suspended"].into_iter().find(|state| key[state] == true).map(Value::from);
-        let expires = state.as_ref().unwrap_or(&terms["expires"]);
-        let cells = [
-            &key["name"],
-            &key["tokens_today"],
-            &terms["tokens_per_day"],
-            &terms["requests_per_minute"],
-            &terms["priority"],
+    let rows = keys.iter().map(|key| {
+        let terms = &key.terms;
+        let expires = match (key.expired, key.suspended) {
+            (true, _) => Some("expired"),
+            (_, true) => Some("suspended"),
+            _ => terms.expires.as_deref(),
+        };
+        let cells = show::row![
+            key.name,
+            key.tokens_today,
+            terms.tokens_per_day,
+            terms.requests_per_minute,
+            terms.priority,
             expires,
-            &terms["models"],
-            &terms["fallback_model"],
+            terms.models,
+            terms.fallback_model
         ];
-        cells
-            .map(show::format_json_for_terminal)
-            .map(|cell| if cell.is_empty() { "-".to_owned() } else { cell })
-            .to_vec()
-    };
-    match keys.as_array().filter(|keys| !keys.is_empty()) {
-        Some(keys) => show::format_table(
-            &[header.map(str::to_owned).to_vec()]
-                .into_iter()
-                .chain(keys.iter().map(row))
-                .collect::<Vec<_>>(),
-        ),
-        None => "No API keys. Create one with: bizra keys create NAME\n".to_owned(),
-    }
+        cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()
+    });
+    show::format_rows(&header, rows)
 }
 
 pub(super) async fn print_usage_report(
@@ -283,32 +271,30 @@ pub(super) async fn print_usage_report(
     client: &NodeClient,
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    say.print_pass_fail_result(
-        &client.get_with_query(&["usage"], &[("days", days.to_string())]).await?,
-        "balanced",
-        format_usage_report,
-    )
+    let body = client.get_with_query(&["usage"], &[("days", days.to_string())]).await?;
+    let UsageReport { usage, balanced } = client.parse(&body)?;
+    let warning =
+        if balanced { "" } else { "The ledger does not balance: the store is corrupt.\n" };
+    say.print(&body, |_| format_usage_table(&usage) + warning)?;
+    Ok(u8::from(!balanced))
 }
 
-fn format_usage_report(report: &Value) -> String {
+fn format_usage_table(usage: &[UsageReportRow]) -> String {
     let header =
         ["ACCOUNT", "MACHINE", "MODEL", "REQUESTS", "TOKENS IN", "CACHED", "OUT", "ENGINE MS"];
-    let keys = [
-        "account",
-        "machine",
-        "model",
-        "requests",
-        "input_tokens",
-        "cached_tokens",
-        "output_tokens",
-        "engine_ms",
-    ];
-    let warning = if report["balanced"] == false {
-        "The ledger does not balance: the store is corrupt.\n"
-    } else {
-        ""
-    };
-    show::format_json_array_as_table(&report["usage"], &header, &keys) + warning
+    let rows = usage.iter().map(|it| {
+        show::row![
+            it.account,
+            it.machine,
+            it.model,
+            it.usage.requests,
+            it.usage.input_tokens,
+            it.usage.cached_tokens,
+            it.usage.output_tokens,
+            it.usage.engine_ms
+        ]
+    });
+    show::format_rows(&header, rows)
 }
 
 #[derive(Debug, Subcommand)]
@@ -332,36 +318,32 @@ pub(super) async fn run_pool_command(
 ) -> Result<u8, CliError> {
     let balance = client.get(&["pool", "balance"]).await?;
     let PoolCommand::Levies { assess } = command else {
-        let (header, keys) = (
-            ["NAME", "GAVE", "TOOK", "TOOK, NOT SIGNED", "NODE ID"],
-            ["name", "gave", "took", "unsigned", "node_id"],
-        );
-        return say.print(&balance, |it| {
-            show::format_json_array_as_table(&it["members"], &header, &keys)
+        return say.print_response(client, &balance, |all: &MemberUsageBalances| {
+            let rows = all
+                .members
+                .iter()
+                .map(|it| show::row![it.name, it.gave, it.took, it.unsigned, it.node_id]);
+            show::format_rows(&["NAME", "GAVE", "TOOK", "TOOK, NOT SIGNED", "NODE ID"], rows)
         });
     };
-    let members = balance["members"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let net = |it: &Value| {
-        it["gave"]
-            .as_i64()
-            .unwrap_or_default()
-            .saturating_sub(it["took"].as_i64().unwrap_or_default())
-    };
+    let MemberUsageBalances { members } = client.parse(&balance)?;
+    let signed = |tokens: u64| i64::try_from(tokens).unwrap_or_default();
+    let net = |it: &MemberBalance| signed(it.gave).saturating_sub(signed(it.took));
     let mut accounts: Vec<(i64, u64)> = members.iter().map(|it| (net(it), 0)).collect();
     for text in assess {
         let parts =
             text.rsplit_once('=').and_then(|(node, tokens)| Some((node, tokens.parse().ok()?)));
         let (node, tokens) =
             parts.ok_or_else(|| CliError::Usage("--assess expects NODE=TOKENS".to_owned()))?;
-        let id = resolve_node_id(node, &balance["members"])?;
+        let id = &resolve_member(node, &members, |it| (&it.name, &it.node_id))?.node_id;
         accounts
             .iter_mut()
-            .zip(members)
-            .filter(|(_, it)| it["node_id"] == id)
+            .zip(&members)
+            .filter(|(_, it)| it.node_id == *id)
             .for_each(|(account, _)| account.1 = tokens);
     }
     accounts.push((members.iter().map(net).fold(0, i64::saturating_sub), 0));
-    let names = members.iter().map(|it| it["name"].clone()).chain(["this node".into()]);
+    let names = members.iter().map(|it| it.name.as_str()).chain(["this node"]);
     let lines = names.zip(&accounts).zip(yearly_tax_transfers(&accounts));
     let lines = lines.map(|((name, account), change)| json!({ "name": name, "balance": account.0, "change": i64::try_from(change).ok() }));
     say.print(&json!({ "levies": lines.collect::<Value>() }), |it| {

@@ -3,6 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
+use bizra_api::models::{
+    ModelPullRequest, ModelVerificationReport, ModelVerifyRequest, RemoveModelRequest,
+    RemoveModelResponse,
+};
 use bizra_backends::models::hub::HubClient;
 use bizra_backends::models::plan::PullPlan;
 use bizra_backends::models::{
@@ -11,6 +15,7 @@ use bizra_backends::models::{
 use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing};
+use bizra_domain::model_store::pulls::{PullInfo, PullState};
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
@@ -24,8 +29,8 @@ use tokio::sync::watch;
 
 use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::commands::CommandOutputStreams;
+use crate::federation::fetch_peers;
 use crate::show;
-use crate::show::format_table;
 use crate::target::running_node_address;
 
 #[derive(Debug, Args)]
@@ -99,7 +104,7 @@ pub(super) async fn run(
             let models = store.list(&catalogue)?;
             let listing =
                 ModelStoreListing { models, free_bytes: store.free_bytes(), pulls: Vec::new() };
-            output.print(&json!(listing), format_model_table)
+            output.print(&json!(listing), |_| format_model_table(&listing))
         }
         ModelsCommand::Pull { name, from } => {
             // Only the node can reach members, and only this process has the user's HF_TOKEN.
@@ -130,16 +135,15 @@ pub(super) async fn run(
             };
             let models = run_with_progress("verify", output, work).await?;
             let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
-            output.print_pass_fail_result(
-                &json!({ "ok": ok, "models": models }),
-                "ok",
-                format_model_integrity_report,
-            )
+            let report = ModelVerificationReport { ok, models };
+            output.print_pass_fail_result(&json!(report), "ok", |_| {
+                format_model_integrity_report(&report)
+            })
         }
         ModelsCommand::Rm { name, force } => {
             let removed = store.remove(&name, &catalogue, force)?;
             let bytes_freed = removed.bytes_freed;
-            let answer = json!({ "name": name, "removed": true, "bytes_freed": bytes_freed });
+            let answer = json!(RemoveModelResponse { name, removed: true, bytes_freed });
             output.print(&answer, show::format_key_value_lines)
         }
     }
@@ -147,8 +151,7 @@ pub(super) async fn run(
 
 async fn has_federation_peers(target: &NodeConnectionOptions) -> bool {
     let Ok(client) = target.client() else { return false };
-    let peers = client.get(&["federation", "peers"]).await.unwrap_or_default();
-    peers["peers"].as_array().is_some_and(|peers| !peers.is_empty())
+    fetch_peers(&client).await.is_ok_and(|peers| !peers.is_empty())
 }
 
 async fn print_model_and_offer_llama_cpp(
@@ -170,19 +173,22 @@ async fn run_models_command_via_api(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match command {
-        ModelsCommand::List => say.print(&client.get(&["models"]).await?, format_model_table),
+        ModelsCommand::List => {
+            say.print_response(client, &client.get(&["models"]).await?, format_model_table)
+        }
         ModelsCommand::Pull { name, from } => pull_on_node(&name, from, client, say).await,
         ModelsCommand::Import { .. } => {
             let text = "cannot import remotely; run this on the node's machine, without --url";
             Err(CliError::Usage(text.to_owned()))
         }
         ModelsCommand::Verify { name } => {
-            let body = name.map_or(json!({}), |name| json!({ "name": name }));
+            let body = ModelVerifyRequest { name: name.map(|name| name.as_str().to_owned()) };
             let found = client.post(&["models", "verify"], &body).await?;
-            say.print_pass_fail_result(&found, "ok", format_model_integrity_report)
+            say.print_response(client, &found, format_model_integrity_report)?;
+            Ok(u8::from(found["ok"] != true))
         }
         ModelsCommand::Rm { name, force } => {
-            let body = json!({ "name": name, "force": force });
+            let body = RemoveModelRequest { name: name.as_str().to_owned(), force };
             say.print(
                 &client.post(&["models", "remove"], &body).await?,
                 show::format_key_value_lines,
@@ -199,30 +205,24 @@ async fn pull_on_node(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let mut pulling =
-        client.post(&["models", "pull"], &json!({ "name": name, "from": from })).await?;
+    let request = ModelPullRequest { name: name.as_str().to_owned(), from };
+    let mut body = client.post(&["models", "pull"], &request).await?;
+    let mut pull: PullInfo = client.parse(&body)?;
     let mut display = ProgressDisplay::new(name.as_str(), output.is_json);
-    while matches!(pulling["state"].as_str(), Some("queued" | "running")) {
-        let number = |key: &str| pulling[key].as_u64().unwrap_or_default();
-        let reason = pulling["reason"].as_str().map(str::to_owned);
-        let stage = match pulling["stage"].as_str() {
-            Some("checking") => PullStage::Checking,
-            Some("downloading") => PullStage::Downloading,
-            Some("pausing") => PullStage::Pausing,
-            Some("converting") => PullStage::Converting,
-            _ => PullStage::Waiting,
+    while matches!(pull.state, PullState::Queued | PullState::Running) {
+        let stage = match pull.stage {
+            None | Some(PullStage::Copying | PullStage::Verifying) => PullStage::Waiting,
+            Some(stage) => stage,
         };
-        let progress =
-            PullProgress { reason, ..PullProgress::new(stage, number("bytes"), number("total")) };
-        display.show(&progress, output.errors)?;
+        let PullInfo { id, bytes, total, reason, .. } = pull;
+        display.show(&PullProgress { stage, bytes, total, reason }, output.errors)?;
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let id = pulling["id"].as_str().unwrap_or_default().to_owned();
-        pulling = client.get(&["models", "pulls", &id]).await?;
+        body = client.get(&["models", "pulls", &id]).await?;
+        pull = client.parse(&body)?;
     }
     drop(display);
-    let is_done = pulling["state"] == "done";
-    output.print(&pulling, show::format_key_value_lines)?;
-    Ok(u8::from(!is_done))
+    output.print(&body, show::format_key_value_lines)?;
+    Ok(u8::from(pull.state != PullState::Done))
 }
 
 async fn import(
@@ -271,62 +271,44 @@ fn to_json(installed: &InstalledModel) -> Value {
 }
 
 /// Formats installed and downloadable models as a table.
-fn format_model_table(response: &Value) -> String {
+fn format_model_table(listing: &ModelStoreListing) -> String {
     let header =
         ["MODEL", "STATE", "SIZE", "FORMAT", "CONTEXT", "CAN", "TRIED", "LICENCE", "ABOUT"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    let plain = |value: &Value| show::format_json_for_terminal(value);
-    for model in response["models"].as_array().into_iter().flatten() {
-        let bytes = |key: &str| model[key].as_u64();
-        let mut state = plain(&model["state"]);
-        if let (true, Some(here), Some(all)) =
-            (state == "partial", bytes("bytes_here"), bytes("bytes"))
-        {
-            state = format!("partial {}%", here.saturating_mul(100) / all.max(1));
+    let rows = listing.models.iter().map(|model| {
+        let mut state = show::format_cell(&model.presence);
+        if state == "partial" {
+            state =
+                format!("partial {}%", model.bytes_here.saturating_mul(100) / model.bytes.max(1));
         }
-        rows.push(vec![
-            plain(&model["name"]),
+        show::row![
+            model.name,
             state,
-            bytes("bytes").map(format_size).unwrap_or_default(),
-            plain(&model["quantization"]),
-            bytes("context_length")
-                .filter(|tokens| *tokens > 0)
-                .map(|it| it.to_string())
-                .unwrap_or_default(),
-            model["capabilities"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .map(plain)
-                .collect::<Vec<_>>()
-                .join(","),
-            model["tried"]
-                .as_bool()
-                .map_or("", |is_tried| if is_tried { "yes" } else { "no" })
-                .to_owned(),
-            plain(&model["licence"]),
-            plain(&model["description"]),
-        ]);
-    }
-    let free =
-        response["free_bytes"].as_u64().map(|free| format!("{} free on disk\n", format_size(free)));
-    format_table(&rows)
+            format_size(model.bytes),
+            model.quantization,
+            (model.context > 0).then_some(model.context),
+            model.capabilities.join(","),
+            model.tried.map(show::yes_or_no),
+            model.licence,
+            model.description
+        ]
+    });
+    let free = listing.free_bytes.map(|free| format!("{} free on disk\n", format_size(free)));
+    show::format_rows(&header, rows)
         + &free.unwrap_or_default()
         + "Pull any other model as hf.co/OWNER/REPO[:QUANT]\n"
 }
 
 /// Formats the verification result of each model.
-fn format_model_integrity_report(response: &Value) -> String {
+fn format_model_integrity_report(report: &ModelVerificationReport) -> String {
     let mut text = String::new();
-    for found in response["models"].as_array().into_iter().flatten() {
-        let name = show::format_json_for_terminal(&found["name"]);
-        let repair = show::format_json_for_terminal(&found["repair"]);
-        let line = match found["condition"].as_str() {
-            Some("ok") => format!("{name}  ok\n"),
-            Some("missing") => format!("{name}  missing; repair it with: {repair}\n"),
-            _ => format!(
+    for found in &report.models {
+        let (name, repair) = (show::format_cell(&found.name), show::format_cell(&found.repair));
+        let line = match &found.condition {
+            FileIntegrityStatus::Ok => format!("{name}  ok\n"),
+            FileIntegrityStatus::Missing => format!("{name}  missing; repair it with: {repair}\n"),
+            FileIntegrityStatus::Damaged { reason } => format!(
                 "{name}  damaged: {}; repair it with: {repair}\n",
-                show::format_json_for_terminal(&found["reason"])
+                show::format_cell(reason)
             ),
         };
         text.push_str(&line);
@@ -353,20 +335,9 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_another_shape_is_shown_without_panicking() {
-        for answer in [json!(null), json!({"models": [7]}), json!({"models": [{"name": "\u{1b}"}]})]
-        {
-            assert!(
-                !format_model_table(&answer).contains('\u{1b}')
-                    && !format_model_integrity_report(&answer).contains('\u{1b}')
-            );
-        }
-    }
-
-    #[test]
     fn a_partial_model_says_how_far_it_is() {
-        let answer = json!({ "free_bytes": 1_000_000_000_u64, "models": [{
-            "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50,
+        let answer = json!({ "free_bytes": 1_000_000_000_u64, "pulls": [], "models": [{
+            "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50, "converted_from": [], "source": "",
             "quantization": "Q4_K_M", "context_length": 8192, "capabilities": ["tools"], "tried": false,
             "licence": "MIT", "description": "small" }] });
         let expected = "\
@@ -375,6 +346,6 @@ a      partial 25%  200 B  Q4_K_M  8192     tools  no     MIT      small
 1.00 GB free on disk
 Pull any other model as hf.co/OWNER/REPO[:QUANT]
 ";
-        assert_eq!(format_model_table(&answer), expected);
+        assert_eq!(format_model_table(&serde_json::from_value(answer).unwrap()), expected);
     }
 }

@@ -2,12 +2,17 @@
 
 use std::path::PathBuf;
 
+use bizra_api::patterns::{
+    FeedbackRequest, FeedbackResponse, FeedbackSignRequest, LearnPatternRequest,
+    PatternListResponse, PatternResponse, PatternSearchRequest, PatternSearchResponse,
+    ProposePatternResponse,
+};
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, json_object_omitting_none, read_json, text_or_stdin};
+use crate::commands::{CommandOutputStreams, read_json, text_or_stdin};
 use crate::show;
 
 /// Maximum characters of a pattern's content in a table.
@@ -142,23 +147,26 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     match command {
         PatternsCommand::Learn { content, tags, source } => {
-            let body = json_object_omitting_none([
-                ("content", Some(json!(text_or_stdin(content)?))),
-                ("tags", Some(json!(tags))),
-                ("source", source.map(Value::from)),
-            ]);
+            let body = LearnPatternRequest {
+                content: text_or_stdin(content)?,
+                tags,
+                source,
+                ..LearnPatternRequest::default()
+            };
             output.print(&client.post(&["patterns"], &body).await?, show::format_key_value_lines)
         }
         PatternsCommand::Recall { query, limit, min_similarity, tags, source, elevated } => {
-            let body = json_object_omitting_none([
-                ("query", Some(json!(text_or_stdin(query)?))),
-                ("limit", Some(json!(limit))),
-                ("min_similarity", min_similarity.map(Value::from)),
-                ("tags", Some(json!(tags))),
-                ("source", source.map(Value::from)),
-                ("elevated", elevated.then_some(json!(true))),
-            ]);
-            output.print(&client.post(&["patterns", "recall"], &body).await?, format_search_results)
+            let body = PatternSearchRequest {
+                query: Some(text_or_stdin(query)?),
+                limit: Some(limit as usize),
+                min_similarity,
+                tags,
+                source,
+                elevated: elevated.then_some(true),
+                ..PatternSearchRequest::default()
+            };
+            let found = client.post(&["patterns", "recall"], &body).await?;
+            output.print_response(client, &found, format_search_results)
         }
         PatternsCommand::Get { id } => {
             output.print(&client.get(&["patterns", &id]).await?, show::format_key_value_lines)
@@ -166,7 +174,8 @@ pub(super) async fn run(
         PatternsCommand::List { limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
             query.extend(after.map(|after| ("after", after)));
-            output.print(&client.get_with_query(&["patterns"], &query).await?, format_pattern_page)
+            let page = client.get_with_query(&["patterns"], &query).await?;
+            output.print_response(client, &page, format_pattern_page)
         }
         PatternsCommand::Stats => {
             output.print(&client.get(&["patterns", "stats"]).await?, show::format_key_value_lines)
@@ -174,13 +183,13 @@ pub(super) async fn run(
         PatternsCommand::Feedback { id, verdict } => {
             let body = match verdict.signed {
                 Some(file) => read_json(&file)?,
-                None => json!({ "positive": verdict.is_positive() }),
+                None => json!(FeedbackRequest { positive: verdict.is_positive(), signed: None }),
             };
             let counted = client.post(&["patterns", &id, "feedback"], &body).await?;
-            output.print(&counted, format_feedback_response)
+            output.print_response(client, &counted, format_feedback_response)
         }
         PatternsCommand::SignFeedback { id, verdict } => {
-            let body = json!({ "positive": verdict.is_positive() });
+            let body = FeedbackSignRequest { positive: verdict.is_positive(), number: None };
             let signed = client.post(&["patterns", &id, "feedback", "sign"], &body).await?;
             // Always JSON, because the output is the input of `feedback --signed`.
             output.print(&signed, |signed| {
@@ -189,7 +198,7 @@ pub(super) async fn run(
         }
         PatternsCommand::Elevate { id } => {
             let elevated = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
-            output.print(&elevated, format_pattern_approval_result)
+            output.print_response(client, &elevated, format_pattern_approval_result)
         }
         PatternsCommand::Pin { id, undo } => {
             let last = if undo { "unpin" } else { "pin" };
@@ -202,58 +211,55 @@ pub(super) async fn run(
     }
 }
 
-/// Formats patterns as a table, truncating each content to one line.
-fn pattern_table(response: &Value, header: &[&str], keys: &[&str]) -> String {
-    let mut items = response["patterns"].clone();
-    for item in items.as_array_mut().into_iter().flatten() {
-        if let Some(content) = item["content"].as_str() {
-            let mut cut: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
-            if cut.len() < content.len() {
-                cut.push_str("...");
-            }
-            item["content"] = json!(cut);
-        }
-    }
-    show::format_json_array_as_table(&items, header, keys)
+/// Returns the content of a pattern, truncated to fit a table cell.
+fn preview(pattern: &PatternResponse) -> String {
+    let content = pattern.content.as_deref().unwrap_or_default();
+    let cut: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
+    if cut.len() < content.len() { cut + "..." } else { cut }
 }
 
-fn format_search_results(response: &Value) -> String {
-    if response["patterns"].as_array().is_some_and(Vec::is_empty) {
+fn format_search_results(found: &PatternSearchResponse) -> String {
+    if found.patterns.is_empty() {
         return "no similar patterns found; try a lower threshold, such as --min-similarity 0.2\n"
             .into();
     }
-    let header = ["SIMILARITY", "CONFIDENCE", "ID", "TAGS", "CONTENT"];
-    pattern_table(response, &header, &["similarity", "confidence", "id", "tags", "content"])
+    let rows = found.patterns.iter().map(|hit| {
+        let it = &hit.pattern;
+        show::row![hit.similarity, it.confidence, it.id, it.tags, preview(it)]
+    });
+    show::format_rows(&["SIMILARITY", "CONFIDENCE", "ID", "TAGS", "CONTENT"], rows)
 }
 
-fn format_pattern_page(answer: &Value) -> String {
+fn format_pattern_page(page: &PatternListResponse) -> String {
     let header = ["LEARNED", "CONFIDENCE", "EVIDENCE", "ID", "SOURCE", "CONTENT"];
-    let keys = ["learned_at", "confidence", "evidence", "id", "source", "content"];
-    pattern_table(answer, &header, &keys) + &show::next_page_hint(answer)
+    let rows = page.patterns.iter().map(|it| {
+        show::row![it.learned_at, it.confidence, it.evidence, it.id, it.source, preview(it)]
+    });
+    show::format_rows(&header, rows) + &show::next_page_hint(page.next.as_deref())
 }
 
-fn format_feedback_response(response: &Value) -> String {
-    let pattern = &response["pattern"];
-    show::format_key_value_lines(&json_object_omitting_none([
-        ("id", Some(pattern["id"].clone())),
-        ("counted", Some(response["counted"].clone())),
-        ("confidence", Some(pattern["confidence"].clone())),
-        ("positive", Some(pattern["positive"].clone())),
-        ("negative", Some(pattern["negative"].clone())),
-        ("candidate", Some(pattern["candidate"].clone())),
-    ]))
+fn format_feedback_response(response: &FeedbackResponse) -> String {
+    let pattern = &response.pattern;
+    show::format_key_value_lines(&json!({
+        "id": pattern.id,
+        "counted": response.counted,
+        "confidence": pattern.confidence,
+        "positive": pattern.positive,
+        "negative": pattern.negative,
+        "candidate": pattern.candidate,
+    }))
 }
 
-fn format_pattern_approval_result(answer: &Value) -> String {
-    let proposal = &answer["proposal"];
-    show::format_key_value_lines(&json_object_omitting_none([
-        ("id", Some(answer["id"].clone())),
-        ("is_elevated", Some(answer["is_elevated"].clone())),
-        ("proposal_id", Some(proposal["proposal_id"].clone())),
-        ("status", Some(proposal["status"].clone())),
-        ("mode", Some(proposal["mode"].clone())),
-        ("height", Some(proposal["height"].clone())),
-    ]))
+fn format_pattern_approval_result(response: &ProposePatternResponse) -> String {
+    let proposal = response.proposal.as_ref();
+    show::format_key_value_lines(&json!({
+        "id": response.id,
+        "is_elevated": response.is_elevated,
+        "proposal_id": proposal.map(|it| &it.proposal_id),
+        "status": proposal.map(|it| &it.status),
+        "mode": proposal.map(|it| &it.mode),
+        "height": proposal.and_then(|it| it.height),
+    }))
 }
 
 #[cfg(test)]
@@ -264,21 +270,16 @@ mod tests {
     fn contents_are_cut_to_a_line() {
         let page = json!({ "patterns": [{
             "id": "pat_1", "similarity": 0.9, "confidence": 0.5, "tags": ["a"],
+            "similar": [], "source": "local", "evidence": 1, "positive": 0, "negative": 0,
+            "embedder": { "name": "e", "version": 1, "dimension": 1 },
+            "signed_positive": 0, "signers": 0, "uses": 0, "age_seconds": 0,
+            "pinned": false, "candidate": false, "is_elevated": false,
             "content": format!("one\n\u{1b}[2J{}", "\u{6f22}".repeat(100)),
         }], "next": "pat_1" });
-        let text = format_search_results(&page);
+        let text = format_search_results(&serde_json::from_value(page.clone()).unwrap());
         assert_eq!(text.lines().count(), 2, "{text}");
         assert!(text.contains("one\\n") && text.ends_with("...\n"), "{text}");
+        let page = serde_json::from_value(page).unwrap();
         assert!(format_pattern_page(&page).ends_with("for more: --after pat_1\n"));
-        for answer in [json!(null), json!({ "patterns": 3 }), json!([1])] {
-            for show in [
-                format_search_results,
-                format_pattern_page,
-                format_feedback_response,
-                format_pattern_approval_result,
-            ] {
-                show(&answer);
-            }
-        }
     }
 }

@@ -1,14 +1,17 @@
 //! `bizra preferences`: manages the answer preferences that a node has learned for each subject (user).
 
+use bizra_api::preferences::{
+    DeletePreferencesRequest, PreferenceSubjectPage, PreferencesOfSubject, PromptPreviewRequest,
+    PromptPreviewResponse, RecordPreferenceRequest,
+};
 use bizra_domain::preference::PreferenceKind;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
-use serde_json::{Value, json};
 
 use crate::client::NodeConnectionOptions;
-use crate::commands::{CommandOutputStreams, json_object_omitting_none};
+use crate::commands::CommandOutputStreams;
 use crate::show;
 
 #[derive(Debug, Subcommand)]
@@ -75,64 +78,65 @@ pub(super) async fn run_preferences_command(
     let client = target.client()?;
     match command {
         PreferencesCommand::Observe { subject, kind, value, key } => {
-            let body = json_object_omitting_none([
-                ("subject", Some(json!(subject))),
-                ("type", Some(json!(kind))),
-                ("key", key.map(Value::from)),
-                ("value", Some(json!(value))),
-            ]);
+            let body = RecordPreferenceRequest { subject, r#type: kind, key, value };
             let observed = client.post(&["preferences", "observe"], &body).await?;
             output.print(&observed, show::format_key_value_lines)
         }
         PreferencesCommand::List { subject: Some(subject), .. } => {
             let known = client.get(&["preferences", "of", &subject]).await?;
-            output.print(&known, format_preference_table)
+            output.print_response(&client, &known, format_preference_table)
         }
         PreferencesCommand::List { subject: None, limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
             query.extend(after.map(|after| ("after", after)));
             let page = client.get_with_query(&["preferences"], &query).await?;
-            output.print(&page, format_preference_subjects)
+            output.print_response(&client, &page, format_preference_subjects)
         }
         PreferencesCommand::Forget { subject, kind, key } => {
-            let body = json_object_omitting_none([
-                ("subject", Some(json!(subject))),
-                ("type", kind.map(Value::from)),
-                ("key", key.map(Value::from)),
-            ]);
+            let body = DeletePreferencesRequest { subject, r#type: kind, key };
             let forgotten = client.post(&["preferences", "forget"], &body).await?;
             output.print(&forgotten, show::format_key_value_lines)
         }
         PreferencesCommand::Apply { subject, system } => {
-            let body = json!({ "subject": subject, "system": system });
+            let body = PromptPreviewRequest { subject, system };
             let shown = client.post(&["preferences", "apply"], &body).await?;
-            if shown["text"].is_null() && !output.is_json {
+            if !output.is_json
+                && client.parse::<PromptPreviewResponse>(&shown)?.applied.text.is_none()
+            {
                 let text = "bizra: this subject has no active preferences";
                 writeln!(output.errors, "{text}")?;
             }
-            output.print(&shown, format_system_prompt)
+            output.print_response(&client, &shown, format_system_prompt)
         }
     }
 }
 
-fn format_system_prompt(answer: &Value) -> String {
-    answer["system"]
-        .as_str()
+fn format_system_prompt(preview: &PromptPreviewResponse) -> String {
+    preview
+        .system
+        .as_deref()
         .map(|it| printable::escape_multiline_text(it) + "\n")
         .unwrap_or_default()
 }
 
-fn format_preference_table(response: &Value) -> String {
+fn format_preference_table(known: &PreferencesOfSubject) -> String {
     let header = ["TYPE", "KEY", "VALUE", "CONFIDENCE", "OBSERVED", "ACTIVE", "LAST"];
-    let keys = ["type", "key", "value", "confidence", "observations", "active", "observed_at"];
-    show::format_json_array_as_table(&response["preferences"], &header, &keys)
+    let rows = known.preferences.iter().map(|it| {
+        show::row![
+            it.r#type,
+            it.key,
+            it.value,
+            it.confidence,
+            it.observations,
+            it.active,
+            it.observed_at
+        ]
+    });
+    show::format_rows(&header, rows)
 }
 
-fn format_preference_subjects(response: &Value) -> String {
-    let shown = show::format_json_array_as_table(
-        &response["subjects"],
-        &["SUBJECT", "VALUES", "ACTIVE"],
-        &["subject", "values", "active"],
-    );
-    shown + &show::next_page_hint(response)
+fn format_preference_subjects(page: &PreferenceSubjectPage) -> String {
+    let rows = page.subjects.iter().map(|it| show::row![it.subject, it.values, it.active]);
+    show::format_rows(&["SUBJECT", "VALUES", "ACTIVE"], rows)
+        + &show::next_page_hint(page.next.as_deref())
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
 use bizra_domain::inference::DEMO_NAME;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::model_store::hub::HuggingFaceModelRef;
@@ -141,9 +142,14 @@ pub(super) async fn run(
 
 /// Whether the built-in demo model is the node's only model.
 async fn has_only_demo_model(client: &NodeClient) -> bool {
-    let models = client.get(&["inference", "models"]).await.unwrap_or_default();
-    let mut models = models["models"].as_array().into_iter().flatten().peekable();
-    models.peek().is_some() && models.all(|model| model["name"] == DEMO_NAME)
+    let models = fetch_models(client).await;
+    !models.is_empty() && models.iter().all(|model| model.name == DEMO_NAME)
+}
+
+/// Fetches the models of all backends; none if the request fails.
+async fn fetch_models(client: &NodeClient) -> Vec<DiscoveredModel> {
+    let listed = client.get_as::<DiscoveredModelList>(&["inference", "models"]).await;
+    listed.map(|it| it.models).unwrap_or_default()
 }
 
 /// Error code for a conversation that exceeds the context window.
@@ -271,12 +277,7 @@ impl Drop for ChildNode {
 
 /// Whether one of the node's backends already serves a model with this name.
 async fn is_model_served(client: &NodeClient, name: &str) -> bool {
-    let listed = client.get(&["inference", "models"]).await.unwrap_or_default();
-    let mut models = listed["models"].as_array().into_iter().flatten();
-    models.any(|model| {
-        model["available"] == true
-            && is_same_model(model["name"].as_str().unwrap_or_default(), name)
-    })
+    fetch_models(client).await.iter().any(|it| it.available && is_same_model(&it.name, name))
 }
 
 #[cfg(test)]

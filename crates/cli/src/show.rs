@@ -2,8 +2,37 @@
 
 use std::fmt::Write as _;
 
+use bizra_api::actors::{ActorTree, ActorTreeEntry};
+use bizra_api::envelope::EnvelopeLogPage;
+use bizra_api::gates::GatesCheckResponse;
+use bizra_api::health::Health;
+use bizra_api::identity::KeystoreResponse;
+use bizra_api::inference::DiscoveredModelList;
+use bizra_gates::score::ScoreSource;
 use bizra_terminal::printable;
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+/// Builds a table row from values of any serializable types, each formatted by [`format_cell`].
+macro_rules! row {
+    ($($value:expr),+ $(,)?) => { vec![$($crate::show::format_cell(&$value)),+] };
+}
+pub(crate) use row;
+
+/// Formats a value as [`format_json_for_terminal`] formats its JSON form.
+pub(crate) fn format_cell(value: &impl Serialize) -> String {
+    format_json_for_terminal(&json!(value))
+}
+
+/// Formats `rows` as a table below `header`.
+pub(crate) fn format_rows(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let header = header.iter().map(|&name| name.to_owned()).collect();
+    format_table(&std::iter::once(header).chain(rows).collect::<Vec<_>>())
+}
+
+pub(crate) fn yes_or_no(is_yes: bool) -> &'static str {
+    if is_yes { "yes" } else { "no" }
+}
 
 /// Formats an object as aligned key-value lines. Omits nulls, empty arrays and nested objects; `--json` shows those.
 pub(crate) fn format_key_value_lines(answer: &Value) -> String {
@@ -28,9 +57,12 @@ pub(crate) fn format_key_value_lines(answer: &Value) -> String {
 }
 
 /// Formats the health status, followed by every actor that is not running.
-pub(crate) fn format_health(response: &Value) -> String {
-    let mut text = format!("{}\n", format_json_for_terminal(&response["status"]));
-    for (name, state) in response["actors"].as_object().into_iter().flatten() {
+pub(crate) fn format_health(health: &Health) -> String {
+    let mut text = format_cell(&health.status) + "\n";
+    // `Health::actor_states` would lose the node's order.
+    let actors: Map<String, Value> =
+        serde_json::from_str(health.actors.as_str()).unwrap_or_default();
+    for (name, state) in &actors {
         if state != "running" {
             let _ = writeln!(
                 text,
@@ -40,46 +72,36 @@ pub(crate) fn format_health(response: &Value) -> String {
             );
         }
     }
-    if response["inference_ready"] == false {
+    if !health.inference_ready {
         text.push_str("  no model is available; see `bizra models`\n");
     }
-    if let Some(reason) = response["reason"].as_str() {
+    if let Some(reason) = &health.reason {
         let _ = writeln!(text, "  {}", printable::escape_line(reason));
     }
     text
 }
 
 /// Formats the supervision tree, with children indented below their supervisor.
-pub(crate) fn format_actor_tree(answer: &Value) -> String {
-    let header = ["ACTOR", "STATE", "UP", "STARTS", "RESTARTS", "QUEUE", "LAST FAILURE"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    push_actor_rows(&answer["actors"], 0, &mut rows);
-    format_table(&rows)
+pub(crate) fn format_actor_tree(tree: &ActorTree) -> String {
+    let mut rows = Vec::new();
+    push_actor_rows(&tree.actors, 0, &mut rows);
+    format_rows(&["ACTOR", "STATE", "UP", "STARTS", "RESTARTS", "QUEUE", "LAST FAILURE"], rows)
 }
 
-fn push_actor_rows(actors: &Value, depth: usize, rows: &mut Vec<Vec<String>>) {
-    for actor in actors.as_array().into_iter().flatten() {
-        let mark = if actor["critical"] == true { " *" } else { "" };
-        let last = &actor["last_failure"];
-        let failure = match last["class"].as_str() {
-            Some(class) => format!("{class}: {}", format_json_for_terminal(&last["reason"])),
-            None => String::new(),
-        };
-        rows.push(vec![
-            format!("{}{}{mark}", "  ".repeat(depth), format_json_for_terminal(&actor["name"])),
-            format_json_for_terminal(&actor["state"]),
-            actor["uptime_seconds"].as_f64().map(format_seconds).unwrap_or_default(),
-            format_json_for_terminal(&actor["incarnation"]),
-            format_json_for_terminal(&actor["restarts"]),
-            format!(
-                "{}/{}",
-                format_json_for_terminal(&actor["queue_depth"]),
-                format_json_for_terminal(&actor["queue_depth_max"])
-            ),
-            failure,
+fn push_actor_rows(actors: &[ActorTreeEntry], depth: usize, rows: &mut Vec<Vec<String>>) {
+    for actor in actors {
+        let mark = if actor.critical { " *" } else { "" };
+        rows.push(row![
+            format!("{}{}{mark}", "  ".repeat(depth), actor.name),
+            actor.state,
+            actor.uptime_seconds.map(format_seconds),
+            actor.incarnation,
+            actor.restarts,
+            format!("{}/{}", actor.queue_depth, actor.queue_depth_max),
+            actor.last_failure.as_ref().map(|it| format!("{}: {}", it.class, it.reason)),
         ]);
-        push_actor_rows(&actor["children"], depth + 1, rows);
-        push_actor_rows(&actor["processes"], depth + 1, rows);
+        push_actor_rows(&actor.children, depth + 1, rows);
+        push_actor_rows(&actor.processes, depth + 1, rows);
     }
 }
 
@@ -117,45 +139,43 @@ fn without_json_field(response: &Value, key: &str) -> Value {
 }
 
 /// Formats a page of the envelope log, with a pagination hint.
-pub(crate) fn format_envelope_log(response: &Value) -> String {
-    let mut rows = vec![["AT", "ID", "SENDER", "CONSTITUTION"].map(str::to_owned).to_vec()];
-    for entry in response["envelopes"].as_array().into_iter().flatten() {
-        let text = |name: &str| format_json_for_terminal(&entry[name]);
-        let constitution: String = text("constitution").chars().take(16).collect();
-        rows.push(vec![text("at"), text("id"), text("sender"), constitution]);
-    }
-    format_table(&rows) + &next_page_hint(response)
+pub(crate) fn format_envelope_log(page: &EnvelopeLogPage) -> String {
+    let rows = page
+        .envelopes
+        .iter()
+        .map(|it| row![it.at, it.id, it.sender, format!("{:.16}", it.constitution)]);
+    format_rows(&["AT", "ID", "SENDER", "CONSTITUTION"], rows)
+        + &next_page_hint(page.next.as_deref())
 }
 
 /// Returns the `--after` hint for the next page, or an empty string on the last page.
-pub(super) fn next_page_hint(response: &Value) -> String {
-    let next = response["next"].as_str();
+pub(super) fn next_page_hint(next: Option<&str>) -> String {
     next.map(|next| format!("for more: --after {}\n", printable::escape_line(next)))
         .unwrap_or_default()
 }
 
 /// Formats a JSON array as a table with one row per item and one column per key in `keys`.
 pub(super) fn format_json_array_as_table(items: &Value, header: &[&str], keys: &[&str]) -> String {
-    let mut rows = vec![header.iter().map(|&name| name.to_owned()).collect::<Vec<_>>()];
-    for item in items.as_array().into_iter().flatten() {
-        rows.push(keys.iter().map(|key| format_json_for_terminal(&item[*key])).collect());
-    }
-    format_table(&rows)
+    let row = |item: &Value| keys.iter().map(|key| format_json_for_terminal(&item[*key])).collect();
+    format_rows(header, items.as_array().into_iter().flatten().map(row))
 }
 
 /// Formats the models of all backends as a table.
-pub(crate) fn format_models(response: &Value) -> String {
+pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
     let header = ["MODEL", "TIER", "BACKEND", "WEIGHTS", "FORMAT", "CONTEXT", "AVAILABLE", "NOTE"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    for model in response["models"].as_array().into_iter().flatten() {
-        let keys = ["name", "tier", "backend", "parameters", "quantization", "context_length"];
-        let mut row: Vec<String> =
-            keys.iter().map(|key| format_json_for_terminal(&model[*key])).collect();
-        row.push(if model["available"] == true { "yes" } else { "no" }.to_owned());
-        row.push(format_json_for_terminal(&model["note"]));
-        rows.push(row);
-    }
-    format_table(&rows)
+    let rows = list.models.iter().map(|it| {
+        row![
+            it.name,
+            it.tier,
+            it.backend,
+            it.parameters,
+            it.quantization,
+            it.context_length,
+            yes_or_no(it.available),
+            it.note
+        ]
+    });
+    format_rows(&header, rows)
 }
 
 /// Formats a one-line summary of a generation: model, tier or peer, token counts, finish reason and speed.
@@ -186,19 +206,13 @@ pub(crate) fn format_generation_summary(answer: &Value, machine: Option<&str>) -
 }
 
 /// Formats the signing keys as a table, including the successor of each rotated key.
-pub(crate) fn format_identities(response: &Value) -> String {
-    let header = ["NODE ID", "SIGNS", "LABEL", "REPLACED BY"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    for identity in response["identities"].as_array().into_iter().flatten() {
-        let new = identity["rotation"]["new_public_key"].as_str().and_then(|key| key.get(..32));
-        rows.push(vec![
-            format_json_for_terminal(&identity["node_id"]),
-            if identity["active"] == true { "yes" } else { "no" }.to_owned(),
-            format_json_for_terminal(&identity["label"]),
-            new.unwrap_or_default().to_owned(),
-        ]);
-    }
-    format_table(&rows)
+pub(crate) fn format_identities(keystore: &KeystoreResponse) -> String {
+    let rows = keystore.identities.iter().map(|it| {
+        let new =
+            it.rotation.as_ref().and_then(|record| record["new_public_key"].as_str()?.get(..32));
+        row![it.identity.node_id, yes_or_no(it.identity.active), it.identity.label, new]
+    });
+    format_rows(&["NODE ID", "SIGNS", "LABEL", "REPLACED BY"], rows)
 }
 
 /// Formats the result of a key rotation: the new active key, then the signed rotation record as one line of JSON for
@@ -226,20 +240,17 @@ pub(crate) fn format_rotation_records(response: &Value) -> String {
 }
 
 /// Formats the result of each gate and the overall verdict.
-pub(crate) fn format_gate_results(response: &Value) -> String {
+pub(crate) fn format_gate_results(response: &GatesCheckResponse) -> String {
     let header = ["GATE", "PASSED", "SCORE", "THRESHOLD", "SOURCE", "CODE"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    for result in response["results"].as_array().into_iter().flatten() {
-        let keys = ["gate", "passed", "score", "threshold", "source", "code"];
-        rows.push(keys.iter().map(|key| format_json_for_terminal(&result[*key])).collect());
-    }
-    let mut text = format_table(&rows);
-    if response["passed"] == true {
-        for result in
-            response["results"].as_array().into_iter().flatten().filter(|it| it["passed"] != true)
-        {
-            let gate = format_json_for_terminal(&result["gate"]);
-            let _ = match result["source"] == "unavailable" {
+    let rows = response
+        .results
+        .iter()
+        .map(|it| row![it.gate, it.passed, it.score, it.threshold, it.source, it.code]);
+    let mut text = format_rows(&header, rows);
+    if response.passed {
+        for result in response.results.iter().filter(|it| !it.passed) {
+            let gate = format_cell(&result.gate);
+            let _ = match result.source == ScoreSource::Unavailable {
                 true => writeln!(
                     text,
                     "not evaluated: {gate} cannot be measured from this text; supply it with --{gate} SCORE"
@@ -255,8 +266,8 @@ pub(crate) fn format_gate_results(response: &Value) -> String {
         let _ = writeln!(
             text,
             "refused: {} ({})",
-            format_json_for_terminal(&response["reason"]),
-            format_json_for_terminal(&response["code"])
+            format_cell(&response.reason),
+            format_cell(&response.code)
         );
     }
     text
@@ -311,8 +322,6 @@ pub(super) fn format_seconds(seconds: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -320,12 +329,12 @@ mod tests {
         let answer = json!({ "actors": [{
             "name": "inference", "state": "running", "incarnation": 1, "uptime_seconds": 90.0,
             "restarts": 0, "queue_depth": 0, "queue_depth_max": 8, "critical": true,
-            "last_failure": null,
+            "last_failure": null, "handled": [], "failures": [], "callers": {}, "processes": [],
             "children": [{
                 "name": "edge", "state": "restarting", "incarnation": 3, "uptime_seconds": null,
                 "restarts": 2, "queue_depth": 1, "queue_depth_max": 64, "critical": false,
                 "last_failure": {"class": "panic", "reason": "a\nb\u{1b}", "at_ms": 1},
-                "children": [],
+                "children": [], "handled": [], "failures": [], "callers": {}, "processes": [],
             }],
         }]});
         let expected = "\
@@ -333,7 +342,7 @@ ACTOR        STATE       UP    STARTS  RESTARTS  QUEUE  LAST FAILURE
 inference *  running     1.5m  1       0         0/8
   edge       restarting        3       2         1/64   panic: a\\nb\\u{1b}
 ";
-        assert_eq!(format_actor_tree(&answer), expected);
+        assert_eq!(format_actor_tree(&serde_json::from_value(answer).unwrap()), expected);
     }
 
     #[test]
@@ -348,14 +357,7 @@ inference *  running     1.5m  1       0         0/8
     #[test]
     fn an_answer_of_another_shape_is_shown_without_panicking() {
         for answer in [json!(null), json!([1]), json!({"actors": 3}), json!({"models": [7]})] {
-            for show in [
-                format_key_value_lines,
-                format_health,
-                format_actor_tree,
-                format_models,
-                format_gate_results,
-                format_constitution,
-            ] {
+            for show in [format_key_value_lines, format_constitution] {
                 show(&answer);
             }
         }
@@ -364,14 +366,16 @@ inference *  running     1.5m  1       0         0/8
     #[test]
     fn a_refusal_of_the_gates_says_why() {
         let answer = json!({ "passed": false, "reason": "too low", "code": "RejectGateSNR",
+            "all_passed": false, "warnings": [], "profile": "check", "constitution_digest": "",
             "results": [{ "gate": "snr", "passed": false, "score": 0.5, "threshold": 0.85,
+                "enforcement": "strict", "duration_us": 1,
                 "source": "claimed", "code": "RejectGateSNR" }] });
         let expected = "\
 GATE  PASSED  SCORE  THRESHOLD  SOURCE   CODE
 snr   false   0.5    0.85       claimed  RejectGateSNR
 refused: too low (RejectGateSNR)
 ";
-        assert_eq!(format_gate_results(&answer), expected);
+        assert_eq!(format_gate_results(&serde_json::from_value(answer).unwrap()), expected);
     }
 
     #[test]

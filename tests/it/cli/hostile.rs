@@ -85,7 +85,34 @@ fn responses_cannot_inject_terminal_escapes() {
         "rotation": { "x": EVIL }, "tier": EVIL,
     });
     let health = json!({ "status": EVIL, "actors": { EVIL: EVIL } });
+    // The CLI formats only responses that are complete, and reports the others as errors.
+    let full_health = json!({
+        "status": EVIL, "actors": { EVIL: EVIL }, "reason": EVIL, "version": EVIL,
+        "uptime_seconds": 1, "requests_served": 0, "requests_failed": 0, "inference_ready": true,
+    });
+    let full = json!({
+        "actors": [{
+            "name": EVIL, "state": EVIL, "incarnation": 1, "restarts": 0, "critical": false,
+            "last_failure": { "class": EVIL, "reason": EVIL, "at_ms": 1 }, "queue_depth": 0,
+            "queue_depth_max": 1, "handled": [], "failures": [], "children": [], "callers": {},
+            "processes": [],
+        }],
+        "models": [{
+            "name": EVIL, "note": EVIL, "tier": EVIL, "backend": EVIL, "available": true,
+            "loaded": true, "calls_tools": true, "reads_images": true, "decides": true,
+            "capabilities": [], "last_seen": 0,
+        }],
+        "identities": [{ "node_id": EVIL, "label": EVIL, "public_key": EVIL, "active": true }],
+        "envelopes": [{
+            "id": EVIL, "at": EVIL, "sender": EVIL, "content_hash": EVIL, "constitution": EVIL,
+        }],
+        "next": EVIL, "results": [], "passed": false, "all_passed": false, "reason": EVIL,
+        "code": EVIL, "warnings": [], "profile": "check", "constitution_digest": EVIL,
+    });
     for (status, body) in [
+        ("200 OK", &full),
+        ("200 OK", &full_health),
+        ("503 Service Unavailable", &full_health),
         ("200 OK", &body),
         ("200 OK", &health),
         ("503 Service Unavailable", &health),

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use bizra_api::federation::PeerListResponse;
+use bizra_api::health::Health;
 use bizra_terminal::printable;
 use jiff::Timestamp;
 use ratatui::Frame;
@@ -10,6 +12,7 @@ use ratatui::layout::{Constraint, Layout, Position, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Clear, Row, Sparkline, Table};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::top::app::{Dashboard, DashboardTab, Dialog};
@@ -163,7 +166,10 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
         None => StatusColor::Quiet,
     };
     // The status, then one line per reason.
-    let reasons = show::format_health(health);
+    let reasons = Health::deserialize(health).map_or_else(
+        |_| show::format_json_for_terminal(&health["status"]) + "\n",
+        |health| show::format_health(&health),
+    );
     let mut lines = Vec::new();
     for (at, reason) in reasons.lines().enumerate() {
         let (name, style) =
@@ -375,10 +381,12 @@ fn visible_lines<'a>(mut lines: Vec<Line<'a>>, height: usize, from_end: &mut usi
 }
 
 fn draw_peer_table(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
-    let is_alone = app.machines["peers"].as_array().is_none_or(Vec::is_empty);
-    let text = match is_alone {
-        true => Text::raw("This node has no peers. `bizra invite` lets another machine join."),
-        false => bold_headers(&federation::format_peer_table(&app.machines)),
+    let text = match PeerListResponse::deserialize(&app.machines) {
+        Ok(list) if !list.peers.is_empty() => bold_headers(&federation::format_peer_table(&list)),
+        Err(_) if !app.machines.is_null() => Text::raw(
+            "Cannot read the peer list; the versions of the node and of bizra may differ.",
+        ),
+        _ => Text::raw("This node has no peers. `bizra invite` lets another machine join."),
     };
     frame.render_widget(text, area);
 }
@@ -516,8 +524,11 @@ mod tests {
         });
         let model = json!({ "name": MODEL, "backend": "edge", "available": true, "loaded": true });
         let backend = json!({ "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5 });
-        let machine =
-            json!({ "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL] });
+        let machine = json!({
+            "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL], "role": "admin",
+            "node_id": "", "address": "", "blocked": false, "relayed": false, "last_seen": 0,
+            "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
+        });
         let event = json!({ "topic": "actors", "at": 1_767_225_600_123_i64,
             "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });
         app.apply_node_update(NodeUpdate::Connected("http://127.0.0.1:3001".to_owned()));
