@@ -15,7 +15,7 @@ use bizra_gates::profile::Gate;
 use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
-use serde_json::{Value, json};
+use serde_json::Value;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
