@@ -314,8 +314,8 @@ async fn text_rejected_by_the_gates_reaches_no_backend_or_caller() {
     let strict = Constitution::parse("strict", &strict).unwrap();
     let house = router_with_constitution(std::slice::from_ref(&edge), strict).await;
     let error = house.generate(None).await.unwrap_err();
-    let said = "the gates refused the prompt: the ihsan score is missing: only the safety dimension is verified. Do not \
-                retry this request. Rephrase it, or change what the constitution allows";
+    let said = "the gates refused the prompt: the ihsan score is missing: verified dimensions have weight 0.22; 0.5 is \
+                required. Do not retry this request. Rephrase it, or change what the constitution allows";
     assert_eq!(error.to_string(), said);
     assert!(matches!(error, InferenceError::Refused { code: RejectCode::RejectGateIhsan, .. }));
     assert_eq!(edge.left(), 1, "the model was not asked");
