@@ -180,7 +180,8 @@ pub(super) async fn run_api_keys_command(
                     json!(resolve_peer(&member, &fetch_peers(client).await?)?.peer_id);
             }
             let made = client.post(&["keys", &name], &terms).await?;
-            let CreatedApiKey { secret, key } = client.parse(&made)?;
+            // Read on its own: the secret is sent only once, and must be shown even if the rest does not parse.
+            let secret = made["secret"].as_str();
             if secret.is_some() && client.inference_credential().await == NONE {
                 writeln!(
                     output.errors,
@@ -188,7 +189,8 @@ pub(super) async fn run_api_keys_command(
                 )?;
             }
             if secret.is_none() || output.is_json {
-                return output.print(&made, |_| format_key(&key));
+                return output
+                    .print_response(client, &made, |it: &CreatedApiKey| format_key(&it.key));
             }
             writeln!(
                 output.errors,
