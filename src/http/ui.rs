@@ -25,16 +25,30 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 macro_rules! files {
     ($($name:literal)+) => {
-        [$(($name, include_str!(concat!("ui/", $name)))),+]
+        &[$(($name, include_str!(concat!("ui/", $name)))),+]
     };
 }
 
 const INDEX: &str = include_str!("ui/index.html");
 
 /// Static assets of the UI, as name and content.
-pub(super) const FILES: [(&str, &str); 15] = files![
-    "app.js" "actors.js" "findings.js" "health.js" "machines.js" "models.js" "node.js" "preact.js" "proof.js"
-    "record.js" "talk.js" "usage.js" "words.js" "style.css" "icon.svg"
+pub(super) const FILES: &[(&str, &str)] = files![
+    "account.js"
+    "actors.js"
+    "app.js"
+    "findings.js"
+    "health.js"
+    "icon.svg"
+    "machines.js"
+    "models.js"
+    "node.js"
+    "preact.js"
+    "proof.js"
+    "record.js"
+    "style.css"
+    "talk.js"
+    "usage.js"
+    "words.js"
 ];
 
 /// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output cannot

@@ -9,5 +9,5 @@ bizra_api::value_schemas! {
     /// File name of an asset of the API documentation page.
     DocsFileName: string_enum_schema(docs::FILES);
     /// File name of an asset of the web UI at `/`.
-    UiFileName: string_enum_schema(ui::FILES.map(|(name, _)| name));
+    UiFileName: string_enum_schema(ui::FILES.iter().map(|(name, _)| *name));
 }

@@ -1,13 +1,13 @@
 // Findings (anomaly alerts), each with the samples that triggered it.
 import { html } from "./preact.js";
-import { useNode } from "./node.js";
+import { account, useNode } from "./node.js";
 import { Dot, clock } from "./words.js";
 
 const COLOURS = { notice: "", warning: "warn", critical: "bad" };
 
 /** Returns the findings that are neither resolved nor silenced. */
 export function useFindings() {
-  const { data } = useNode("/api/v1/findings", 10, "findings");
+  const { data } = useNode(account.use()?.isOwner ? "/api/v1/findings" : null, 10, "findings");
   return data?.findings.filter((it) => it.resolved_ms == null && !it.silenced) ?? [];
 }
 

@@ -1,4 +1,4 @@
-// Client for the node's public API: requests, streams, events and token handling.
+// Client for the node's public API: requests, streams, events and sign-in.
 import { useEffect, useState } from "./preact.js";
 
 /** Creates shared state. Components that call `use` re-render when it is set. */
@@ -32,36 +32,96 @@ export class NodeError extends Error {
   }
 }
 
-/** Session storage key of the node's token, which is stored until the tab is closed. */
-const KEY = "bizra-token";
-const token = shared(sessionStorage.getItem(KEY));
+/** Storage key of the credential: the node's token or an API key. */
+const STORAGE_KEY = "bizra-token";
+const API_KEY_PREFIX = "bizra-key-";
+let credential = sessionStorage.getItem(STORAGE_KEY) ?? localStorage.getItem(STORAGE_KEY);
 
-/** The open token prompt, if any: `{ refusal, answer }`; `answer` takes the token, or null. */
-export const question = shared(null);
+const isApiKey = (secret) => Boolean(secret?.startsWith(API_KEY_PREFIX));
 
-/** Prompts for the token and resolves to whether one was entered. Concurrent callers share one prompt. */
-let asking = null;
-function askForToken(refusal) {
-  asking ??= new Promise((resolve) => {
-    const answer = async (given) => {
-      asking = null;
-      question.set(null);
-      if (given) {
-        sessionStorage.setItem(KEY, given);
-        token.set(given);
-        // Some topics need the token. Reconnect first, because the retried call may emit events.
-        await connect();
-      }
-      resolve(Boolean(given));
+/**
+ * The current user: `{ isOwner, name, isSignedIn }`, or null without access. `name` is the API key's name or "owner".
+ * A visitor on the node's machine counts as the owner without signing in, and is asked for the token when needed.
+ */
+export const account = shared(null);
+
+/** Why the page has no access: a `NodeError`, or null. */
+export const accessError = shared(null);
+
+/** The open sign-in dialog, if any: `{ title, reason, close }`. */
+export const signInPrompt = shared(null);
+
+let prompting = null;
+
+/** Opens the sign-in dialog and resolves to whether the user signed in. Concurrent callers share one dialog. */
+export function promptSignIn(title = "Sign in", reason = null) {
+  prompting ??= new Promise((resolve) => {
+    const close = (isSignedIn) => {
+      prompting = null;
+      signInPrompt.set(null);
+      resolve(isSignedIn);
     };
-    question.set({ refusal: token.get() && refusal, answer });
+    signInPrompt.set({ title, reason, close });
   });
-  return asking;
+  return prompting;
 }
 
-async function send(method, path, body, signal) {
+/** Returns the account of `secret`, which may be null. Throws the node's reason if it grants no access. */
+async function identify(secret) {
+  const response = await request(secret, "GET", isApiKey(secret) ? "/api/v1/key" : "/api/v1/status");
+  const name = isApiKey(secret) ? (await response.json()).name : "owner";
+  return { isOwner: !isApiKey(secret), name, isSignedIn: Boolean(secret) };
+}
+
+function forgetCredential() {
+  sessionStorage.removeItem(STORAGE_KEY);
+  localStorage.removeItem(STORAGE_KEY);
+}
+
+/** Signs in, until the tab is closed unless `isRemembered`. Throws the node's reason if `secret` is not accepted. */
+export async function signIn(secret, isRemembered) {
+  if (!/^[!-~]+$/.test(secret)) throw new NodeError(401, { error: "This is neither an API key nor a token. Copy it again." });
+  // On the node's machine, most endpoints ignore a wrong token. This one does not.
+  if (!isApiKey(secret)) await request(secret, "GET", "/api/v1/pci/envelopes?limit=1");
+  const next = await identify(secret);
+  forgetCredential();
+  (isRemembered ? localStorage : sessionStorage).setItem(STORAGE_KEY, secret);
+  // The views hold data of the previous user.
+  if (hasShownData && (isApiKey(credential) || isApiKey(secret))) return location.reload();
+  credential = secret;
+  await admit(next);
+  signInPrompt.get()?.close(true);
+}
+
+export function signOut() {
+  forgetCredential();
+  location.replace("/");
+}
+
+let hasShownData = false;
+
+async function admit(user) {
+  hasShownData = true;
+  accessError.set(null);
+  account.set(user);
+  // Events are not for API keys. Some topics need the token, and a retried call may emit events: reconnect first.
+  if (user.isOwner) await connect();
+}
+
+function deny(error) {
+  account.set(null);
+  accessError.set(error);
+  if (error.status !== 401) return;
+  forgetCredential();
+  promptSignIn("Sign in", credential && error);
+}
+
+/** Identifies the user by the stored credential, and asks for one if the node requires it. */
+export const enter = () => identify(credential).then(admit, deny);
+
+async function request(secret, method, path, body, signal) {
   const headers = {};
-  if (token.get()) headers.authorization = `Bearer ${token.get()}`;
+  if (secret) headers.authorization = `Bearer ${secret}`;
   if (body !== undefined) headers["content-type"] = "application/json";
   let response;
   try {
@@ -74,13 +134,25 @@ async function send(method, path, body, signal) {
   throw new NodeError(response.status, await response.json().catch(() => ({})));
 }
 
-/** Sends a user-initiated request. On 401, prompts for the token and retries. */
+/** Sends a request in the background: unlike `act`, it never asks for the token. */
+export async function send(method, path, body, signal) {
+  try {
+    return await request(credential, method, path, body, signal);
+  } catch (error) {
+    // The key was revoked or has expired since the user signed in.
+    if (error.status === 401 && account.get()?.isOwner === false) deny(error);
+    throw error;
+  }
+}
+
+/** Sends a user-initiated request. If it needs the node's token, asks the owner for it and retries. */
 export async function act(method, path, body, signal) {
   for (;;) {
     try {
       return await send(method, path, body, signal);
     } catch (error) {
-      if (error.status !== 401 || !(await askForToken(error.message))) throw error;
+      const needsToken = error.status === 401 && !isApiKey(credential);
+      if (!needsToken || !(await promptSignIn("This needs the node's token", credential && error))) throw error;
     }
   }
 }
@@ -99,20 +171,6 @@ export async function* events(response) {
       if (line === "data: [DONE]") return;
       if (line.startsWith("data: ")) yield JSON.parse(line.slice(6));
     }
-  }
-}
-
-/** Whether this page has read access to the node; null until that is known. */
-export const isLetIn = shared(null);
-
-/** Checks read access, prompting for the token if needed, and subscribes to events. */
-export async function enter() {
-  try {
-    await act("GET", "/api/v1/status");
-    isLetIn.set(true);
-    connect();
-  } catch {
-    isLetIn.set(false);
   }
 }
 
@@ -135,7 +193,7 @@ function connect() {
     socket.close();
   }
   const protocols = ["bizra.json"];
-  if (token.get()) protocols.push(`bizra.bearer.${token.get()}`);
+  if (credential) protocols.push(`bizra.bearer.${credential}`);
   socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
   socket.onopen = () => {
     for (const topic of ["actors", "envelopes", "models", "federation", "consensus", "findings"]) {
@@ -161,10 +219,12 @@ const PAUSE_MS = 250;
 /**
  * Polls `path` with GET and returns `{ data, error, ms }`. Refetches every `seconds`, and soon after
  * an event of `topic`, but not while the page is hidden. On an error, the previous data is retained.
+ * A null `path` polls nothing.
  */
 export function useNode(path, seconds, topic) {
   const [answer, setAnswer] = useState({});
   useEffect(() => {
+    if (!path) return;
     let timer;
     let due = Infinity;
     let isOver = false;

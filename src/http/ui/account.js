@@ -1,0 +1,61 @@
+// Sign-in with an API key or the node's token.
+import { html, useEffect, useRef, useState } from "./preact.js";
+import { accessError, account, enter, promptSignIn, signIn, signInPrompt, signOut } from "./node.js";
+import { Problem } from "./words.js";
+
+function SignInForm({ title, reason, close }) {
+  const [error, setError] = useState(reason);
+  const submit = (event) => {
+    event.preventDefault();
+    const { secret, remember } = event.target.elements;
+    signIn(secret.value.trim(), remember.checked).catch(setError);
+  };
+  return html`<form onSubmit=${submit}>
+    <h2 id="sign-in-title">${title}</h2>
+    <p>Enter the API key that the node's owner gave you. If you are the owner, <code>bizra token</code> on the node's machine prints your token.</p>
+    <input name="secret" type="password" required autocomplete="current-password" aria-label="API key or token" placeholder="API key or token" />
+    <label class="check"><input name="remember" type="checkbox" />Stay signed in on this device</label>
+    <${Problem} error=${error} />
+    <p class="actions">
+      <button type="button" onClick=${() => close(false)}>Cancel</button>
+      <button class="main">Continue</button>
+    </p>
+  </form>`;
+}
+
+export function SignInDialog() {
+  const prompt = signInPrompt.use();
+  const dialog = useRef();
+  useEffect(() => {
+    if (prompt) dialog.current.showModal();
+    else dialog.current.close();
+  }, [prompt]);
+  return html`<dialog ref=${dialog} onCancel=${() => prompt?.close(false)} aria-labelledby="sign-in-title">
+    ${prompt && html`<${SignInForm} ...${prompt} />`}
+  </dialog>`;
+}
+
+/** Name of the user, with a button to sign in or out. */
+export function AccountButton() {
+  const user = account.use();
+  if (!user) return null;
+  return html`<span class="account">
+    ${user.isSignedIn
+      ? html`<strong>${user.name}</strong><button onClick=${signOut}>Sign out</button>`
+      : html`<button onClick=${() => promptSignIn()}>Sign in</button>`}
+  </span>`;
+}
+
+/** Content of the page while it has no access. */
+export function SignedOut() {
+  const error = accessError.use();
+  if (!error) return null;
+  const needsSignIn = error.status === 401;
+  return html`<section class="empty">
+    <h1>${needsSignIn ? "Sign in to use this node" : "The node is not available"}</h1>
+    ${!needsSignIn && html`<${Problem} error=${error} />`}
+    <p class="actions">
+      <button class="main" onClick=${needsSignIn ? () => promptSignIn() : enter}>${needsSignIn ? "Sign in" : "Try again"}</button>
+    </p>
+  </section>`;
+}
