@@ -113,6 +113,7 @@ pub mod http {
     mod docs;
     mod documents;
     mod envelope;
+    mod envelope_search;
     pub mod error;
     mod error_shape;
     mod federation;

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
+use bizra_api::envelope::EnvelopeSearchPage;
 use bizra_gates::gate::{ContentMetadata, ContentType, GateInput};
 use bizra_gates::profile::GateProfile;
 use bizra_proof::answer::ConversationChainLink;
@@ -164,6 +165,11 @@ impl Actor for EnvelopeActor {
             }
             EnvelopeMsg::Log { page, reply } => context.spawn(async move {
                 reply.send(service.list_log_page(page).await);
+            }),
+            EnvelopeMsg::Search { search, reply } => context.spawn_blocking(reply, move || {
+                let (matches, next) =
+                    service.store.search_envelopes(&search).map_err(unavailable_error)?;
+                Ok(EnvelopeSearchPage { matches, next })
             }),
             EnvelopeMsg::Erase { erasure, reply } => context.spawn_uncancellable(async move {
                 reply.send(

@@ -20,8 +20,8 @@ use tokio::sync::Mutex;
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::ledger::{
-    ApiKeyStatus, CreatedApiKey, LedgerMsg, MemberBalance, UsageLedgerError, UsageReport,
-    UsageReportRow,
+    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance,
+    UsageLedgerError, UsageReport, UsageReportRow,
 };
 use crate::metrics::UsageLedgerMeter;
 
@@ -92,8 +92,16 @@ impl Actor for LedgerActor {
                 );
             }),
             LedgerMsg::Usage { days, reply } => context.spawn_blocking(reply, move || {
-                ledger.usage(days).map_err(ledger_unavailable_error)
+                ledger.usage(days, Store::usage_totals).map_err(ledger_unavailable_error)
             }),
+            LedgerMsg::AccountUsage { account, days, reply } => {
+                context.spawn_blocking(reply, move || {
+                    let UsageReport { usage, daily, .. } = ledger
+                        .usage(days, |store, day| store.account_usage_totals(day, &account))
+                        .map_err(ledger_unavailable_error)?;
+                    Ok(KeyUsageReport { usage, daily })
+                })
+            }
             LedgerMsg::Balances { reply } => context.spawn_blocking(reply, move || {
                 ledger.token_usage_exchanged_with_peers().map_err(ledger_unavailable_error)
             }),
@@ -156,18 +164,23 @@ impl LedgerActor {
         self.membership.borrow().iter().flat_map(MembershipSnapshot::member_validators).collect()
     }
 
-    fn usage(&self, days: u32) -> Result<UsageReport, StoreError> {
+    /// Sums the entries that `read_day` returns for each of the last `days` days.
+    fn usage(
+        &self,
+        days: u32,
+        read_day: impl Fn(&Store, u32) -> Result<Vec<LedgerEntry>, StoreError>,
+    ) -> Result<UsageReport, StoreError> {
         let (mut sums, mut total) = (BTreeMap::<_, UsageCounters>::new(), UsageCounters::default());
-        for day in (1..=utc_days_since_epoch(clock::now_ms()))
-            .rev()
-            .take(days.min(RETENTION_DAYS) as usize)
-        {
+        let mut daily = BTreeMap::<u32, UsageCounters>::new();
+        let today = utc_days_since_epoch(clock::now_ms());
+        for days_ago in 0..days.min(RETENTION_DAYS).min(today) {
             for LedgerEntry { account, machine, model, usage, .. } in
-                self.store.usage_totals(day)?
+                read_day(&self.store, today - days_ago)?
             {
                 total += usage;
                 if account != SUPPLY {
                     *sums.entry((account, machine, model)).or_default() += usage;
+                    *daily.entry(days_ago).or_default() += usage;
                 }
             }
         }
@@ -182,6 +195,10 @@ impl LedgerActor {
         };
         Ok(UsageReport {
             usage: sums.into_iter().map(line).collect(),
+            daily: daily
+                .into_iter()
+                .map(|(days_ago, usage)| DailyUsage { days_ago, usage })
+                .collect(),
             balanced: total == UsageCounters::default(),
         })
     }

@@ -81,6 +81,7 @@ pub(super) async fn status(
         connected: view.is_connected,
         mode: view.mode,
         node_id: active.node_id.to_hex(),
+        name: view.name,
         peer_id: view.peer_id,
         role: view.role,
         listen_addrs: view.listen_addrs,

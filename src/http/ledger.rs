@@ -4,9 +4,12 @@ use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::ledger::{
-    ApiKeyList, ApiKeyStatus, CreatedApiKey, MemberUsageBalances, UsageReport,
+    ApiKeyList, ApiKeyStatus, CreatedApiKey, KeyUsageReport, MemberUsageBalances, UsageReport,
 };
-use bizra_domain::ledger::{ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS};
+use bizra_domain::ledger::{
+    ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS, StoredApiKey,
+};
+use bizra_domain::rate::ClientIdentity;
 use hyper::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -30,7 +33,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             AccessClass::Read,
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
-            [routes!(current_key)],
+            [routes!(current_key), routes!(current_key_usage)],
         )
         .allow_api_keys(),
         route_group(
@@ -65,12 +68,37 @@ async fn current_key(
     State(app): State<AppState>,
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
+    Ok(Json(app.handles.accounts.key_status(calling_key(&app, client)?)))
+}
+
+/// Returns the API key that authenticated `client`.
+///
+/// # Errors
+/// 404 if the request has no API key.
+pub(super) fn calling_key(
+    app: &AppState,
+    client: ClientIdentity,
+) -> Result<StoredApiKey, ApiError> {
     let key = app.handles.accounts.budgets().key_for_client(client).cloned();
-    Ok(Json(
-        app.handles
-            .accounts
-            .key_status(key.ok_or(UsageLedgerError::Key(ApiKeyManagementError::Unknown))?),
-    ))
+    Ok(key.ok_or(UsageLedgerError::Key(ApiKeyManagementError::Unknown))?)
+}
+
+/// Returns the token usage of the calling API key, by model and by day.
+#[utoipa::path(
+    get,
+    path = "/api/v1/key/usage",
+    params(UsageQuery),
+    responses((status = 200, body = KeyUsageReport), (status = 404, description = "The request has no API key.")),
+)]
+async fn current_key_usage(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    query: Result<Query<UsageQuery>, QueryRejection>,
+) -> Result<Json<KeyUsageReport>, ApiError> {
+    let days = query?.validated_days()?;
+    let account = calling_key(&app, client)?.ledger_account();
+    Ok(Json(app.handles.ledger.account_usage(deadline, account, days).await??))
 }
 
 /// Path parameter that names an API key.
@@ -168,20 +196,23 @@ struct UsageQuery {
     days: Option<u32>,
 }
 
-/// Returns token usage by account, model and machine.
+impl UsageQuery {
+    fn validated_days(&self) -> Result<u32, ApiError> {
+        let days = Some(self.days.unwrap_or(1)).filter(|it| (1..=RETENTION_DAYS).contains(it));
+        days.ok_or_else(|| {
+            ApiError::bad_request("OUT_OF_RANGE", format!("days must be 1 to {RETENTION_DAYS}"))
+        })
+    }
+}
+
+/// Returns token usage by account, model and machine, and by day.
 #[utoipa::path(get, path = "/api/v1/usage", params(UsageQuery), responses((status = 200, body = UsageReport)))]
 async fn usage_report(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<UsageQuery>, QueryRejection>,
 ) -> Result<Json<UsageReport>, ApiError> {
-    let days = query?.days.unwrap_or(1);
-    if !(1..=RETENTION_DAYS).contains(&days) {
-        return Err(ApiError::bad_request(
-            "OUT_OF_RANGE",
-            format!("days must be 1 to {RETENTION_DAYS}"),
-        ));
-    }
+    let days = query?.validated_days()?;
     Ok(Json(app.handles.ledger.usage(deadline, days).await??))
 }
 

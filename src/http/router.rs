@@ -31,8 +31,9 @@ use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
     actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, decisions, docs,
-    envelope, federation, findings, gates, health, identity, inference, infill, ledger, mcp,
-    metrics, models, ollama, openai, patterns, preferences, rerank, status, tlog, token, ui, ws,
+    envelope, envelope_search, federation, findings, gates, health, identity, inference, infill,
+    ledger, mcp, metrics, models, ollama, openai, patterns, preferences, rerank, status, tlog,
+    token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -115,6 +116,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         identity::routes(),
         token::routes(),
         envelope::routes(),
+        envelope_search::routes(),
         bundle::routes(),
         tlog::routes(),
         gates::routes(),

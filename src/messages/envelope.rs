@@ -1,5 +1,7 @@
 //! Requests to the envelope actor: sealing, verification, the envelope log and the replay window.
 
+use bizra_api::envelope::EnvelopeSearchPage;
+use bizra_domain::envelope_search::EnvelopeSearch;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
     EnvelopeDraft, EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope, SealError,
@@ -35,6 +37,8 @@ requests! {
         find => Find { id: EnvelopeId } -> Result<Option<LoggedEnvelope>, SealError>;
         /// Lists the envelopes sealed by this node, newest first.
         log => Log { page: EnvelopeLogPageQuery } -> Result<Vec<EnvelopeSummary>, SealError>;
+        /// Searches the stored envelopes, newest first, with a limit on the work per call.
+        search => Search { search: EnvelopeSearch } -> Result<EnvelopeSearchPage, SealError>;
         /// Permanently deletes the selected envelopes from all database files, and returns how many were deleted. Their
         /// hashes stay in the transparency log.
         erase => Erase { erasure: EnvelopesToErase } -> Result<u64, SealError>;

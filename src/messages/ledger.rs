@@ -1,7 +1,8 @@
 //! Requests to the ledger actor, which manages API keys and reports usage.
 
 pub use bizra_api::ledger::{
-    ApiKeyStatus, CreatedApiKey, MemberBalance, UsageReport, UsageReportRow,
+    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, MemberBalance, UsageReport,
+    UsageReportRow,
 };
 use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError};
 
@@ -40,8 +41,8 @@ requests! {
         /// Replaces the limits and permissions of an API key.
         change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<ApiKeyStatus, UsageLedgerError>;
         /// Re-enables an API key that was suspended because it was restored from a backup.
-confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>;
-/// Revokes an API key. The records of its past usage are kept.
+        confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>;
+        /// Revokes an API key. The records of its past usage are kept.
         revoke_key => RevokeKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>, once;
         /// Lists all API keys.
         keys => Keys {} -> Vec<ApiKeyStatus>;
@@ -49,6 +50,8 @@ confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerEr
         pay => Pay { bill: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
         /// Reports the usage of the last `days` days, including today.
         usage => Usage { days: u32 } -> Result<UsageReport, UsageLedgerError>;
+        /// Reports the usage of one account in the last `days` days, including today.
+        account_usage => AccountUsage { account: String, days: u32 } -> Result<KeyUsageReport, UsageLedgerError>;
         /// Returns the tokens served to and by each federation peer.
         balances => Balances {} -> Result<Vec<MemberBalance>, UsageLedgerError>;
     }

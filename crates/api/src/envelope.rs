@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bizra_domain::envelope_search::EnvelopeMatch;
 use bizra_gates::gate::GateSummary;
 use bizra_proof::envelope::TTL_S_MAX;
 use serde::{Deserialize, Serialize};
@@ -301,4 +302,15 @@ pub struct EnvelopeLogPage {
     /// Cursor to pass as `after` for the next page; null on the last page.
     #[schema(value_type = Option<EnvelopeIdText>, required)]
     pub next: Option<String>,
+}
+
+/// One page of the results of a search in the stored envelopes, newest first.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "matches": [], "next": null })))]
+pub struct EnvelopeSearchPage {
+    /// Up to `limit` matches. The work per request is limited, so a page that is not the last can be short or empty.
+    pub matches: Vec<EnvelopeMatch>,
+    /// Cursor to pass as `before` for the next page; null once the oldest envelope has been searched.
+    #[schema(required)]
+    pub next: Option<u64>,
 }

@@ -26,6 +26,9 @@ pub struct FederationStatus {
     /// Id of this node, derived from its active signing key.
     #[schema(value_type = NodeIdHex)]
     pub node_id: String,
+    /// Name of this machine as other members see it; null for a standalone node that was never renamed.
+    #[schema(required)]
+    pub name: Option<String>,
     /// The node's libp2p peer id; null if it has none.
     #[schema(required)]
     pub peer_id: Option<String>,

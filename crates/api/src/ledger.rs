@@ -42,12 +42,35 @@ impl std::fmt::Debug for CreatedApiKey {
 
 /// Token usage by account, machine and model.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[schema(examples(json!({ "usage": [], "balanced": true })))]
+#[schema(examples(json!({ "usage": [], "daily": [], "balanced": true })))]
 pub struct UsageReport {
     /// One line for each account, machine and model.
     pub usage: Vec<UsageReportRow>,
+    /// Totals of each day that has usage, newest first.
+    #[serde(default)]
+    pub daily: Vec<DailyUsage>,
     /// True if the usage ledger's debits and credits sum to zero. False indicates a damaged database.
     pub balanced: bool,
+}
+
+/// Token usage of the calling API key.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "usage": [], "daily": [] })))]
+pub struct KeyUsageReport {
+    /// One line for each machine and model.
+    pub usage: Vec<UsageReportRow>,
+    /// Totals of each day that has usage, newest first.
+    pub daily: Vec<DailyUsage>,
+}
+
+/// Usage on one UTC day.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct DailyUsage {
+    /// Number of days before today; 0 is today.
+    pub days_ago: u32,
+    /// Usage totals.
+    #[serde(flatten)]
+    pub usage: UsageCounters,
 }
 
 /// Usage of one model on one machine by one account.

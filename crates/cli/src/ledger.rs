@@ -274,7 +274,7 @@ pub(super) async fn print_usage_report(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let body = client.get_with_query(&["usage"], &[("days", days.to_string())]).await?;
-    let UsageReport { usage, balanced } = client.parse(&body)?;
+    let UsageReport { usage, balanced, .. } = client.parse(&body)?;
     let warning =
         if balanced { "" } else { "The ledger does not balance: the store is corrupt.\n" };
     say.print(&body, |_| format_usage_table(&usage) + warning)?;

@@ -183,6 +183,8 @@ pub struct P2pNetworkSnapshot {
     pub is_connected: bool,
     /// Configured peer-to-peer port; `is_connected` reports whether it is open.
     pub port: u16,
+    /// Name of this machine; `None` for a standalone node that was never renamed.
+    pub name: Option<String>,
     /// Peer id of this node, once it has one.
     pub peer_id: Option<String>,
     /// This node's role in the federation; `None` for a standalone node.
@@ -206,6 +208,7 @@ impl P2pNetworkSnapshot {
             mode: FederationMode::Solo,
             is_connected: false,
             port,
+            name: None,
             peer_id: None,
             role: None,
             listen_addrs: Vec::new(),

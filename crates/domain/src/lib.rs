@@ -24,6 +24,7 @@ pub mod chain;
 pub mod consensus;
 pub mod embedding;
 pub mod engine_build;
+pub mod envelope_search;
 pub mod fault;
 pub mod federation;
 pub mod gossip;

@@ -148,6 +148,18 @@ impl Store {
         self.usage_totals_with_key_prefix(day, &day_key(day))
     }
 
+    /// Like [`Store::usage_totals`], but reads only the rows of one account.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn account_usage_totals(
+        &self,
+        day: u32,
+        account: &str,
+    ) -> Result<Vec<LedgerEntry>, StoreError> {
+        self.usage_totals_with_key_prefix(day, &format!("{}{account}/", day_key(day)))
+    }
+
     /// Reads one day's token usage totals whose database keys start with `prefix`, including usage that is so far only
     /// in the write-ahead log.
     fn usage_totals_with_key_prefix(

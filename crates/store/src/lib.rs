@@ -48,6 +48,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use bizra_domain::envelope_search::{EnvelopeMatch, EnvelopeSearch};
 use bizra_domain::ledger::PrivateAnswerMetadata;
 use bizra_os::clock;
 use bizra_os::machine::available_disk_bytes;
@@ -682,6 +683,19 @@ impl Store {
         page: &EnvelopeLogPageQuery,
     ) -> Result<Vec<EnvelopeSummary>, StoreError> {
         self.read_after_wal_applied(|read| log::list_envelope_summaries(read, page))
+    }
+
+    /// Searches the envelopes that were not pruned, newest first. Returns the matches and, unless the search reached
+    /// the oldest envelope, the `before` with which it continues. Stops after 8 MiB of envelopes, even without a match.
+    /// Blocks on disk I/O, and may wait for a transaction.
+    ///
+    /// # Errors
+    /// As [`Store::list_envelopes`].
+    pub fn search_envelopes(
+        &self,
+        search: &EnvelopeSearch,
+    ) -> Result<(Vec<EnvelopeMatch>, Option<u64>), StoreError> {
+        self.read_after_wal_applied(|read| log::search_envelopes(read, search))
     }
 
     /// Whether an envelope with this id and content hash was already accepted, and its replay protection record has not

@@ -8,6 +8,7 @@
 use std::cell::RefCell;
 use std::io::{self, Read};
 
+use bizra_domain::envelope_search::{EnvelopeMatch, EnvelopeSearch};
 use bizra_domain::ledger::{PrivateAnswerMetadata, account_from_client_storage_id};
 use bizra_os::clock;
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -391,6 +392,51 @@ pub(super) fn list_envelope_summaries(
         heads.extend(read_envelope_summary(read, id)?);
     }
     Ok(heads)
+}
+
+/// Work limit of one search, in bytes of decompressed JSON: about 5,000 ordinary answers.
+const SEARCH_BYTES_MAX: usize = 8 << 20;
+
+/// Work that a search counts for each entry that it visits, so that it also stops among those of other accounts.
+const SEARCH_ENTRY_BYTES: usize = 128;
+
+pub(super) fn search_envelopes(
+    read: &ReadTransaction,
+    search: &EnvelopeSearch,
+) -> Result<(Vec<EnvelopeMatch>, Option<u64>), redb::Error> {
+    let (mut matches, mut work) = (Vec::new(), 0);
+    let Some(envelopes) = missing_table_as_none(read.open_table(ENVELOPES))? else {
+        return Ok((matches, None));
+    };
+    let owners = missing_table_as_none(read.open_table(OWNERS))?;
+    let oldest = envelopes.first()?.map_or(0, |(number, _)| number.value());
+    for index in (oldest..search.before.min(next_sequence_number(&envelopes)?)).rev() {
+        if matches.len() >= search.limit || work >= SEARCH_BYTES_MAX {
+            return Ok((matches, Some(index + 1)));
+        }
+        work += SEARCH_ENTRY_BYTES;
+        let owner = owners.as_ref().map(|table| table.get(index)).transpose()?.flatten();
+        let owner = owner.as_ref().map(|it| it.value());
+        if !search.scope.includes(owner) {
+            continue;
+        }
+        let Some(entry) = envelopes.get(index)? else { continue };
+        let (account, mut envelope) = (owner.map(account_from_client_storage_id), None);
+        if let Some(json) = decode_envelope_row_json(entry.value())? {
+            work += json.len();
+            let signed = serde_json::from_slice(&json).map_err(io::Error::other)?;
+            envelope = search.preview_if_matching(&signed, account);
+        }
+        if envelope.is_some() || search.matches_everything() {
+            matches.push(EnvelopeMatch {
+                index,
+                stored_ms: envelope_row_timestamp_ms(entry.value()),
+                account: account.map(str::to_owned),
+                envelope,
+            });
+        }
+    }
+    Ok((matches, None))
 }
 
 pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {

@@ -754,9 +754,9 @@ impl GossipService {
         let network = self.network.borrow().clone();
         let Some(network) = network else {
             self.actor.meter.set_peer_count(0);
-            return solo;
+            return P2pNetworkSnapshot { name: self.persisted.lock().await.name.clone(), ..solo };
         };
-        let (own, PersistedFederation { roster, checks, blocked, .. }) =
+        let (own, PersistedFederation { roster, checks, blocked, name, .. }) =
             (network.peer_id(), self.persisted.lock().await.clone());
         let sights = self.lock_probe_statuses().clone();
         let (unseen, unchecked) = (MemberProbeStatus::default(), PeerSpotCheckHistory::default());
@@ -790,6 +790,7 @@ impl GossipService {
             nearby: nearby.collect(),
             mode: FederationMode::Federated,
             is_connected: network.is_running(),
+            name: name.or_else(|| roster.member(&own).map(|member| member.card.name.clone())),
             role: roster.member(&own).map(role),
             peer_id: Some(own),
             listen_addrs: self.advertised_addresses(&network).await,

@@ -53,6 +53,8 @@ fn schema_constraints(limits: &HttpLimits) -> Vec<(String, &'static str, Value)>
         ("federation/proposals", federation::PAGE_MAX),
         ("preferences", preference::PAGE_MAX),
         ("pci/envelopes", envelope::log::PAGE_MAX),
+        ("pci/envelopes/search", envelope::log::PAGE_MAX),
+        ("key/envelopes", envelope::log::PAGE_MAX),
     ];
     let pages = pages.into_iter().flat_map(|(path, max)| {
         let path = path.replace('/', "~1");

@@ -36,6 +36,7 @@ async fn a_single_node_reports_its_status_in_every_clients_fields() {
         "connected": false,
         "mode": "solo",
         "node_id": node_id,
+        "name": null,
         "peer_id": null,
         "role": null,
         "listen_addrs": [],

@@ -23,11 +23,13 @@ const CALLERS: [Caller; 6] =
     [Caller::Local, Caller::Remote, Caller::Member, Caller::Key, Caller::OtherKey, Caller::Owner];
 
 /// Paths below `/api/v1` that a key may use. A new operation is closed to keys until it is listed here.
-const FOR_KEYS: [&str; 11] = [
+const FOR_KEYS: &[&str] = &[
     "/inference/generate",
     "/inference/models",
     "/inference/tier",
     "/key",
+    "/key/envelopes",
+    "/key/usage",
     "/pci/envelope/verify",
     "/pci/envelope/{id}",
     "/pci/envelope/{id}/attestation",

@@ -1,0 +1,144 @@
+//! Endpoints that search the stored envelopes: all of them for the owner, and its own for an API key.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use bizra_api::envelope::EnvelopeSearchPage;
+use bizra_domain::envelope_search::{EnvelopeSearch, QUERY_CHARS_MAX, SearchScope};
+use bizra_domain::gossip::Peer;
+use bizra_domain::gossip::roster::public_key_from_peer_id;
+use bizra_domain::ledger::{MEMBER, client_storage_id, member_account_name};
+use bizra_proof::envelope::EnvelopeId;
+use bizra_proof::envelope::log::PAGE_MAX;
+use serde::Deserialize;
+use utoipa::IntoParams;
+use utoipa_axum::routes;
+
+use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
+use crate::http::error::ApiError;
+use crate::http::ledger::calling_key;
+use crate::http::page::validate_page_size;
+use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    vec![
+        route_group(
+            AccessClass::Privileged,
+            RateLimitClass::Privileged,
+            RouteTimeoutKind::Request,
+            [routes!(search_all)],
+        ),
+        // The lowest rate limit, because a search can take tens of milliseconds.
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Privileged,
+            RouteTimeoutKind::Request,
+            [routes!(search_own)],
+        )
+        .allow_api_keys(),
+    ]
+}
+
+/// Prefixes of the compatible APIs' response ids. Without one, 32 hex digits may be a hash in an answer's text.
+const RESPONSE_ID_PREFIXES: [&str; 4] = ["chatcmpl-", "cmpl-", "resp_", "msg_"];
+
+/// Query parameters of a search.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SearchQuery {
+    /// Maximum number of matches. Default: 50.
+    #[param(nullable = false, minimum = 1)]
+    limit: Option<usize>,
+    /// Words that must each occur in the answer, its tool calls or the model's name, begin the envelope's id, or name its
+    /// API key. Case is ignored. A response id such as `chatcmpl-...` finds its envelope. Default: every envelope matches.
+    #[param(nullable = false, max_length = 200)]
+    q: Option<String>,
+    /// Pagination cursor: `next` of the previous page.
+    #[param(nullable = false, maximum = 9_007_199_254_740_991_u64)]
+    before: Option<u64>,
+}
+
+impl SearchQuery {
+    fn into_search(self, scope: SearchScope) -> Result<EnvelopeSearch, ApiError> {
+        let text = self.q.unwrap_or_default();
+        if text.chars().count() > QUERY_CHARS_MAX {
+            let error = format!("the search text must have at most {QUERY_CHARS_MAX} characters");
+            return Err(ApiError::bad_request("OUT_OF_RANGE", error).with_details("q"));
+        }
+        let is_response_id = RESPONSE_ID_PREFIXES.iter().any(|it| text.starts_with(it));
+        let id = EnvelopeId::from_response_id(&text).filter(|_| is_response_id);
+        let text = id.map_or(text, |id| id.to_string());
+        let limit = validate_page_size(self.limit, PAGE_MAX)?;
+        Ok(EnvelopeSearch { scope, text, before: self.before.unwrap_or(u64::MAX), limit })
+    }
+}
+
+/// Query parameter that limits a search to one account.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct AccountQuery {
+    /// Account whose answers are searched, such as `key:alice`. Default: all envelopes.
+    #[param(nullable = false)]
+    account: Option<String>,
+}
+
+/// Searches the stored envelopes.
+///
+/// Returns the account, the model and a preview of each match, newest first. Questions are not stored, so they cannot
+/// be searched. One request reads about 8 MiB of envelopes at most: continue with `next` until it is null.
+#[utoipa::path(
+    get,
+    path = "/api/v1/pci/envelopes/search",
+    params(SearchQuery, AccountQuery),
+    responses((status = 200, body = EnvelopeSearchPage)),
+)]
+async fn search_all(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    query: Result<Query<SearchQuery>, QueryRejection>,
+    account: Result<Query<AccountQuery>, QueryRejection>,
+) -> Result<Json<EnvelopeSearchPage>, ApiError> {
+    let scope = account?.0.account.map_or(SearchScope::All, SearchScope::Account);
+    let mut page = app.handles.envelope.search(deadline, query?.0.into_search(scope)?).await??;
+    // The account of a member has the id of its transport key, which users see nowhere else.
+    let peers = app.handles.gossip.view(deadline).await.map(|it| it.peers).unwrap_or_default();
+    let names: BTreeMap<_, _> = peers.iter().filter_map(member_account_and_name).collect();
+    for account in page.matches.iter_mut().filter_map(|it| it.account.as_mut()) {
+        if let Some(name) = names.get(account.as_str()) {
+            account.clone_from(name);
+        }
+    }
+    Ok(Json(page))
+}
+
+/// Returns a member's ledger account, and the name that the usage report shows for it.
+fn member_account_and_name(peer: &Peer) -> Option<(String, String)> {
+    let key = public_key_from_peer_id(peer.peer_id.as_deref()?)?;
+    Some((
+        member_account_name(key.node_id()),
+        format!("{MEMBER}{} ({:.8})", peer.name, peer.node_id),
+    ))
+}
+
+/// Searches the envelopes of the calling API key.
+///
+/// Works like `/api/v1/pci/envelopes/search`, but finds only the answers that were generated for this key.
+#[utoipa::path(
+    get,
+    path = "/api/v1/key/envelopes",
+    params(SearchQuery),
+    responses((status = 200, body = EnvelopeSearchPage), (status = 404, description = "The request has no API key.")),
+)]
+async fn search_own(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    query: Result<Query<SearchQuery>, QueryRejection>,
+) -> Result<Json<EnvelopeSearchPage>, ApiError> {
+    let Query(query) = query?;
+    let owner = client_storage_id(client, &calling_key(&app, client)?.ledger_account());
+    let search = query.into_search(SearchScope::Client(owner))?;
+    Ok(Json(app.handles.envelope.search(deadline, search).await??))
+}
