@@ -38,6 +38,7 @@ mod openai;
 mod openapi;
 mod operations;
 mod page;
+mod page_management;
 mod parsers;
 mod patterns;
 mod peers;

@@ -3,12 +3,13 @@ import { html, render, useEffect, useState } from "./preact.js";
 import { account, enter, useNode } from "./node.js";
 import { AccountButton, SignInDialog, SignedOut } from "./account.js";
 import { Actors } from "./actors.js";
+import { Envelopes } from "./envelopes.js";
 import { useFindings } from "./findings.js";
 import { COLOURS, Health } from "./health.js";
+import { Keys } from "./keys.js";
 import { Machines } from "./machines.js";
 import { Models } from "./models.js";
 import { ProofDialog } from "./proof.js";
-import { Record } from "./record.js";
 import { Talk } from "./talk.js";
 import { Usage } from "./usage.js";
 import { Dot } from "./words.js";
@@ -16,11 +17,12 @@ import { Dot } from "./words.js";
 /** Views by URL fragment, in the order of the navigation. Users with an API key see only those `isForKeys`. */
 const VIEWS = {
   talk: { title: "Chat", component: Talk, isForKeys: true },
-  actors: { title: "Actors", component: Actors },
   models: { title: "Models", component: Models },
-  machines: { title: "Machines", component: Machines },
+  keys: { title: "API keys", component: Keys },
   usage: { title: "Usage", component: Usage, isForKeys: true },
-  record: { title: "Record", component: Record, isForKeys: true },
+  envelopes: { title: "Envelopes", component: Envelopes, isForKeys: true },
+  machines: { title: "Federation", component: Machines },
+  actors: { title: "Actors", component: Actors },
   health: { title: "Health", component: Health },
 };
 

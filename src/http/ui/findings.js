@@ -21,7 +21,7 @@ export const Finding = (it) => html`<li class="row" key=${it.id}>
   <div>
     <strong><${Dot} state=${COLOURS[it.severity]} />${it.summary}</strong>
     <p>${it.remedy} ${it.link !== "/#health" && html`<a href=${it.link}>View</a>`}</p>
-    <p class="quiet">Finding ${it.id}, ${it.severity}, since ${clock(it.since_ms)}. Possible benign cause: ${it.innocent}</p>
+    <p class="quiet">Alert ${it.id}, ${it.severity}, since ${clock(it.since_ms)}. Possible benign cause: ${it.innocent}</p>
   </div>
   <${Readings} ...${it} />
 </li>`;

@@ -25,14 +25,14 @@ export function Health({ health, findings }) {
   const { data: status } = useNode("/api/v1/status", 5, "actors");
   const found = health ? problems(health, status) : [];
   return html`<section>
-    <h1><${Dot} state=${COLOURS[health?.status] ?? ""} />${{ healthy: findings.length ? "Healthy, with findings" : "Healthy", degraded: "Degraded", unhealthy: "Unhealthy" }[health?.status]}</h1>
+    <h1><${Dot} state=${COLOURS[health?.status] ?? ""} />${{ healthy: findings.length ? "Healthy, with alerts" : "Healthy", degraded: "Degraded", unhealthy: "Unhealthy" }[health?.status]}</h1>
     <ul>${found.map(([reason, remedy]) => html`<li class="row"><div><strong>${reason}</strong><p>${remedy}</p></div></li>`)}${findings.map(Finding)}</ul>
     ${status && html`<${Facts} of=${[
       ["Version", status.version],
       ["Uptime", span(status.uptime_seconds)],
       ["Requests served", status.requests_served.toLocaleString()],
       ["Free disk space", status.data_dir_free_bytes != null && size(status.data_dir_free_bytes)],
-      ["Node", html`<code>${status.node_id}</code>`],
+      ["Node id", html`<code>${status.node_id}</code>`],
       ["Constitution", status.constitution_version],
     ]} />`}
     <p class="quiet"><a href="/docs">API reference</a></p>

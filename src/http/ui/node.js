@@ -182,6 +182,9 @@ export function listen(listener) {
   return () => listeners.delete(listener);
 }
 
+/** Makes the `useNode` calls for `topic` fetch again, so that a change shows without waiting for the next poll. */
+export const refetch = (topic) => listeners.forEach((listener) => listener({ topic, data: {} }));
+
 let socket = null;
 let retry;
 

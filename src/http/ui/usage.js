@@ -1,34 +1,139 @@
-// Usage view: API key budgets and token usage.
-import { html } from "./preact.js";
-import { useNode } from "./node.js";
-import { Problem } from "./words.js";
+// Usage view: tokens by day, account and model. An API key sees only its own, with its budget and limits.
+import { html, useState } from "./preact.js";
+import { account, useNode } from "./node.js";
+import { Facts, Problem, span } from "./words.js";
 
-const ROWS_MAX = 100;
+const DAY_MS = 86_400_000;
 
-const Table = ({ title, header, rows }) => rows?.length > 0 && html`<h2>${title}</h2>
-  <table>
-    <thead><tr>${header.map((name) => html`<th scope="col">${name}</th>`)}</tr></thead>
-    <tbody>${rows.slice(0, ROWS_MAX).map((row) => html`<tr>${row.map((cell) => html`<td>${typeof cell === "number" ? cell.toLocaleString() : cell}</td>`)}</tr>`)}</tbody>
-  </table>
-  ${rows.length > ROWS_MAX && html`<p class="quiet">And ${rows.length - ROWS_MAX} more that used less.</p>`}`;
+/** Maximum number of rows of a ranking. */
+const ROWS_MAX = 20;
 
-function budget({ name, expired, tokens_today: spent, terms: { tokens_per_day: most, fallback_model: fallback } }) {
-  if (expired || most == null) return expired ? "expired" : "no limit";
-  return html`<meter value=${spent} max=${most} high=${0.9 * most} aria-label="Budget of ${name}"></meter> ${most.toLocaleString()}${spent >= most && (fallback ? `, spent: ${fallback} answers` : ", spent")}`;
+const count = (number) => number.toLocaleString();
+const compact = new Intl.NumberFormat(undefined, { notation: "compact", maximumSignificantDigits: 3 }).format;
+const tokens = (usage) => usage.input_tokens + usage.output_tokens;
+
+/** Adds up usage counters. */
+function total(rows) {
+  const sum = (name) => [name, rows.reduce((all, it) => all + it[name], 0)];
+  return Object.fromEntries(["requests", "input_tokens", "cached_tokens", "output_tokens"].map(sum));
+}
+
+/** Formats a ledger account, such as `key:alice`, for display. */
+export function accountName(name) {
+  const [, kind, rest] = name.match(/^(?:(\w+):)?(.*)$/s);
+  if (!kind) return name === "anonymous" ? "local client" : name;
+  if (kind === "key") return `key ${rest}`;
+  return `${kind} ${/^[0-9a-f]{32}$/.test(rest) ? rest.slice(0, 8) : rest}`;
+}
+
+/** Returns the limits of a key, apart from its budget, as pairs of label and value; null where it has none. */
+export const limits = (terms) => [
+  ["Models", terms.models.join(", ") || "all"],
+  ["Rate limit", terms.requests_per_minute && `${count(terms.requests_per_minute)} per minute`],
+  ["Valid until", terms.expires && new Date(terms.expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })],
+  ["Fallback model", terms.fallback_model],
+  ["Priority", terms.priority],
+  ["External backends", terms.never_external ? "never" : null],
+  ["Allowed members", terms.allowed_members && (terms.allowed_members.length || "none")],
+];
+
+/** Tokens that a key has used today, and the rest of its budget. */
+export function Budget({ apiKey: { name, tokens_today: spent, terms: { tokens_per_day: budget } } }) {
+  if (budget == null) return html`<div class="budget"><p>${count(spent)} tokens today</p><p class="quiet">No budget limit</p></div>`;
+  const share = spent >= budget ? 1 : spent / budget;
+  return html`<div class="budget">
+    <p>${share < 1 ? `${count(budget - spent)} tokens left today` : "Budget spent"}</p>
+    <div class="bar ${share === 1 ? "bad" : share >= 0.9 ? "warn" : ""}" role="meter" aria-label="Budget used by ${name}" aria-valuenow=${Math.round(100 * share)}>
+      <span style=${{ width: `${100 * share}%` }} />
+    </div>
+    <p class="quiet">${count(spent)} of ${count(budget)} used</p>
+  </div>`;
+}
+
+/** Input and output tokens as parts of a bar, along `dimension`. A full bar is `max` tokens. */
+const segments = (usage, max, dimension) => ["input", "output"].map((part) => html`
+  <span class=${part} style=${{ [dimension]: `${100 * usage[`${part}_tokens`] / max}%` }} />`);
+
+/** Column chart of the tokens on each of the last `days` days. */
+function DailyChart({ daily, days }) {
+  const [pointed, setPointed] = useState(null);
+  const date = (daysAgo) => new Date(Date.now() - daysAgo * DAY_MS).toLocaleDateString([], { month: "short", day: "numeric", timeZone: "UTC" });
+  const columns = Array.from({ length: days }, (_, at) => days - 1 - at)
+    .map((daysAgo) => ({ daysAgo, ...total(daily.filter((it) => it.days_ago === daysAgo)) }));
+  const peak = columns.reduce((most, it) => (tokens(it) >= tokens(most) ? it : most));
+  const shown = columns.find((it) => it.daysAgo === pointed) ?? peak;
+  const describe = (it) => `${date(it.daysAgo)}: ${count(tokens(it))} tokens`;
+  return html`<figure class="daily">
+    <figcaption>
+      <h2>Tokens per day</h2>
+      <span class="quiet"><span class="swatch input" />Input <span class="swatch output" />Output</span>
+    </figcaption>
+    <p class="quiet">${shown === peak && "Peak on "}${describe(shown)}</p>
+    <div class="plot" role="img" aria-label=${columns.filter(tokens).map(describe).join("; ")} onMouseLeave=${() => setPointed(null)}>
+      ${columns.map((it) => html`<div onMouseEnter=${() => setPointed(it.daysAgo)}>${segments(it, tokens(peak) || 1, "height")}</div>`)}
+    </div>
+    <p class="axis quiet"><span>${date(days - 1)}</span><span>Today (UTC)</span></p>
+  </figure>`;
+}
+
+/** Bar chart of the usage `rows`, grouped by the label that `labelOf` returns, largest first. */
+function Ranking({ title, rows, labelOf }) {
+  const groups = [...Map.groupBy(rows, labelOf)].map(([label, group]) => ({ label, ...total(group) })).sort((a, b) => tokens(b) - tokens(a));
+  return html`<div class="ranking">
+    <h2>${title}</h2>
+    <ul aria-label=${title}>${groups.slice(0, ROWS_MAX).map((it) => html`<li key=${it.label}>
+      <span>${it.label}</span>
+      <span class="quiet">${count(tokens(it))} tokens, ${count(it.requests)} ${it.requests === 1 ? "request" : "requests"}</span>
+      <div class="bar">${segments(it, tokens(groups[0]) || 1, "width")}</div>
+    </li>`)}</ul>
+    ${groups.length > ROWS_MAX && html`<p class="quiet">And ${groups.length - ROWS_MAX} more that used less.</p>`}
+  </div>`;
+}
+
+function Totals({ usage }) {
+  const figures = [["Requests", usage.requests], ["Input tokens", usage.input_tokens], ["Cached input", usage.cached_tokens], ["Output tokens", usage.output_tokens]];
+  return html`<dl class="tiles">${figures.map(([name, value]) => html`<div><dt>${name}</dt><dd title=${count(value)}>${compact(value)}</dd></div>`)}</dl>`;
+}
+
+/** Budget and limits of the signed-in key. */
+function OwnKey() {
+  const { data: key } = useNode("/api/v1/key", 5);
+  const reset = key?.terms.tokens_per_day == null ? null : `in ${span((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;
+  return key && html`<div class="card"><${Budget} apiKey=${key} /><${Facts} of=${[["Budget resets", reset], ...limits(key.terms)]} /></div>`;
+}
+
+/** Tokens that this node and each member have served for each other. */
+function Balances() {
+  const members = useNode("/api/v1/pool/balance", 10).data?.members;
+  return members?.length > 0 && html`<h2>Between members, all time</h2>
+    <table class="balances">
+      <thead><tr><th scope="col">Member</th>${["Tokens it served", "Tokens it used", "Not signed yet"].map((name) => html`<th scope="col" class="number">${name}</th>`)}</tr></thead>
+      <tbody>${members.map((it) => html`<tr><td>${it.name}</td>${[it.gave, it.took, it.unsigned].map((cell) => html`<td class="number">${count(cell)}</td>`)}</tr>`)}</tbody>
+    </table>`;
 }
 
 export function Usage() {
-  const { data, error } = useNode("/api/v1/usage?days=30", 5);
-  const keys = useNode("/api/v1/keys", 5).data?.keys;
-  const members = useNode("/api/v1/pool/balance", 5).data?.members;
-  const most = (rows) => rows?.sort((a, b) => b[1] - a[1]);
+  const { isOwner } = account.get();
+  const [days, setDays] = useState(30);
+  const { data, error } = useNode(`/api/v1/${isOwner ? "" : "key/"}usage?days=${days}`, 5);
+  const modelOf = (it) => (it.machine === "local" ? it.model : `${it.model} on ${accountName(it.machine)}`);
   return html`<section>
-    <h1>Usage</h1>
-    <p>Give each person or program a key with a budget: <code>bizra keys create NAME --tokens-per-day 100000</code></p>
+    <div class="heading">
+      <h1>Usage</h1>
+      <select aria-label="Period" value=${days} onChange=${(event) => setDays(Number(event.target.value))}>
+        ${[7, 30, 90].map((it) => html`<option value=${it}>Last ${it} days</option>`)}
+      </select>
+    </div>
+    ${isOwner ? html`<p>To limit a person or program, give it an <a href="#keys">API key</a> with a budget.</p>` : html`<${OwnKey} />`}
     <${Problem} error=${error} />
-    <${Table} title="Keys" header=${["Name", "Tokens today", "Budget"]} rows=${most(keys?.map((key) => [key.terms.member ? `${key.name} (a machine)` : key.name, key.tokens_today, budget(key)]))} />
-    <${Table} title="The last 30 days" header=${["Account", "Tokens", "Requests", "Model"]}
-      rows=${most(data?.usage.map((it) => [it.account, it.input_tokens + it.output_tokens, it.requests, it.machine === "local" ? it.model : `${it.model} on ${it.machine}`]))} />
-    <${Table} title="Other machines" header=${["Name", "Tokens provided", "Tokens consumed", "Not signed"]} rows=${members?.map((it) => [it.name, it.gave, it.took, it.unsigned])} />
+    ${data?.usage.length === 0 && html`<p class="placeholder">No requests in this period.</p>`}
+    ${data?.usage.length > 0 && html`
+      <${Totals} usage=${total(data.usage)} />
+      <${DailyChart} daily=${data.daily} days=${days} />
+      <div class="rankings">
+        ${isOwner && html`<${Ranking} title="By account" rows=${data.usage} labelOf=${(it) => accountName(it.account)} />`}
+        <${Ranking} title="By model" rows=${data.usage} labelOf=${modelOf} />
+      </div>`}
+    ${isOwner && html`<${Balances} />`}
   </section>`;
 }

@@ -1,6 +1,6 @@
 //! Tests of the model store, against a mock hub with scripted faults.
 
-mod hub;
+pub(crate) mod hub;
 mod node;
 mod process;
 mod pulls;

@@ -18,10 +18,6 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 VIEWS = {
     "talk": "Talk with this node",
     "actors": "gate-chain",
-    "models": "bizra-demo",
-    "machines": "This machine",
-    "usage": "with a budget",
-    "record": "Record",
     "health": "Version",
 }
 # A machine that does much else at the same time is slow, and that is no fault of the page.
@@ -253,10 +249,11 @@ def save(browser: Browser, url: str, token: str, folder: Path) -> None:
 
 
 expect.set_options(timeout=WAIT_MS)
-with sync_playwright() as playwright:
-    program, url, token, *rest = sys.argv[1:]
-    browser = playwright.chromium.launch(executable_path=program)
-    if rest:
-        save(browser, url, token, Path(rest[1]))
-    else:
-        test(browser, url, token)
+if __name__ == "__main__":
+    with sync_playwright() as playwright:
+        program, url, token, *rest = sys.argv[1:]
+        browser = playwright.chromium.launch(executable_path=program)
+        if rest:
+            save(browser, url, token, Path(rest[1]))
+        else:
+            test(browser, url, token)

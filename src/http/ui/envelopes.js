@@ -1,0 +1,141 @@
+// Envelopes view: search in the envelopes that this node has signed. An API key sees only its own.
+import { html, useEffect, useRef, useState } from "./preact.js";
+import { ConfirmButton, useAction } from "./controls.js";
+import { account, act, listen, useNode } from "./node.js";
+import { show } from "./proof.js";
+import { accountName } from "./usage.js";
+import { Problem } from "./words.js";
+
+const PAGE_SIZE = 25;
+
+/** Pause before each request of a search. It lets the user finish typing, and stays below the node's rate limit. */
+const PAUSE_MS = 200;
+
+/** Requests after which a search waits for the user. Each searches about 5,000 answers. */
+const REQUESTS_MAX = 20;
+
+/**
+ * Searches at `path`, and again when `path` changes. Returns `{ matches, next, isBusy, error }` with the functions
+ * `more` (the next page), `restart`, and `markErased(index)`.
+ */
+function useSearch(path) {
+  const [results, setResults] = useState({ matches: [], next: null, isBusy: true });
+  const running = useRef();
+  const load = async (matches, next) => {
+    running.current?.abort();
+    const { signal } = (running.current = new AbortController());
+    const wanted = matches.length + PAGE_SIZE;
+    setResults((last) => ({ ...last, isBusy: true, error: null }));
+    try {
+      // The node limits the work per request, so a page can be short or empty although there are more matches.
+      for (let requests = 1, isBusy = true; isBusy; requests++) {
+        if (requests > 1 || path.includes("&q=")) await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
+        const response = await act("GET", next === null ? path : `${path}&before=${next}`, undefined, signal);
+        const page = await response.json();
+        [matches, next] = [[...matches, ...page.matches], page.next];
+        isBusy = next !== null && matches.length < wanted && requests < REQUESTS_MAX;
+        setResults({ matches, next, isBusy });
+      }
+    } catch (error) {
+      if (!signal.aborted) setResults({ matches, next, error });
+    }
+  };
+  const restart = () => load([], null);
+  useEffect(() => {
+    restart();
+    return () => running.current.abort();
+  }, [path]);
+  const markErased = (index) => setResults((last) => ({ ...last, matches: last.matches.map((it) => (it.index === index ? { ...it, envelope: null } : it)) }));
+  return { ...results, restart, markErased, more: () => load(results.matches, results.next) };
+}
+
+/** Marks the search words in `text`. */
+function highlighted(text, query) {
+  const words = query.split(/\s+/).filter(Boolean).map((word) => word.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"));
+  return words.length ? text.split(new RegExp(`(${words.join("|")})`, "iu")).map((part, at) => (at % 2 ? html`<mark>${part}</mark>` : part)) : text;
+}
+
+function Entry({ match: { index, stored_ms: storedMs, account: requester, envelope }, query, onErased }) {
+  const { isOwner } = account.get();
+  const [open, { error }] = useAction(async () => {
+    const found = await (await act("GET", `/api/v1/pci/envelope/${envelope.id}`)).json();
+    if (found.envelope) show(found.envelope);
+    else onErased();
+  });
+  const erase = () => act("POST", "/api/v1/pci/envelopes/erase", { ids: [envelope.id] }).then(onErased);
+  const subject = `envelope ${index}`;
+  return html`<li class="row envelope">
+    <div>
+      ${envelope?.preview
+        ? html`<p class="preview" dir="auto">${highlighted(envelope.preview, query)}</p>`
+        : html`<p class="absent">${!envelope ? "Erased or not stored. Only its hashes remain." : envelope.kind === "refusal" ? "A gate refused this answer." : "No text."}</p>`}
+      <p class="quiet details">
+        <time>${new Date(envelope?.at ?? storedMs).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })}</time>
+        ${isOwner && requester && html`<span class="badge">${accountName(requester)}</span>`}
+        ${envelope?.model && html`<span>${highlighted(envelope.model, query)}</span>`}
+        ${envelope && envelope.kind !== "chat" && html`<span class="badge">${envelope.kind}</span>`}
+        ${envelope && html`<code title=${envelope.id}>${envelope.id.slice(0, 12)}</code>`}
+      </p>
+    </div>
+    ${envelope && html`<div class="actions">
+      <button aria-label="Verify ${subject}" onClick=${open}>Verify</button>
+      ${isOwner && html`<${ConfirmButton} verb="Erase" subject=${subject} action=${erase}>
+        Its text is erased from the envelope log for good. Its hashes remain, so saved copies stay valid. Erasing rewrites the store, which can take minutes.
+      <//>`}
+      <${Problem} error=${error} />
+    </div>`}
+  </li>`;
+}
+
+function Search() {
+  const { isOwner } = account.get();
+  const [query, setQuery] = useState("");
+  const [requester, setRequester] = useState("");
+  const keys = useNode(isOwner ? "/api/v1/keys" : null, 60).data?.keys.filter((it) => !it.terms.member) ?? [];
+  const parameters = new URLSearchParams(Object.entries({ limit: PAGE_SIZE, q: query, account: requester }).filter(([, value]) => value));
+  const path = `/api/v1/${isOwner ? "pci/envelopes/search" : "key/envelopes"}?${parameters}`;
+  const { matches, next, isBusy, error, more, restart, markErased } = useSearch(path);
+  // The list does not reload by itself: rows would move under the pointer, and each search is audited.
+  const [hasNewer, setHasNewer] = useState(false);
+  useEffect(() => listen(({ topic, data }) => topic === "envelopes" && data.what === "made" && setHasNewer(true)), []);
+  useEffect(() => setHasNewer(false), [path]);
+  const refresh = (event) => {
+    event.preventDefault();
+    setHasNewer(false);
+    restart();
+  };
+  const status = () => {
+    if (isBusy) return "Searching\u2026";
+    if (error) return "";
+    if (matches.length === 0 && next === null) return query || requester ? "No envelope matches." : "No envelopes yet.";
+    return `${matches.length} shown${next === null ? "." : "; older envelopes have not been searched yet."}`;
+  };
+  return html`
+    <form class="toolbar" role="search" onSubmit=${refresh}>
+      <input type="search" aria-label="Search envelopes" placeholder="Search by text, model${isOwner ? ", key" : ""} or id" maxlength="200" onInput=${(event) => setQuery(event.target.value.trim())} />
+      ${isOwner && html`<select aria-label="Account" value=${requester} onChange=${(event) => setRequester(event.target.value)}>
+        <option value="">All accounts</option>
+        ${["owner", "anonymous", ...keys.map((it) => `key:${it.name}`).sort()].map((it) => html`<option key=${it} value=${it}>${accountName(it)}</option>`)}
+      </select>`}
+      <button class=${hasNewer ? "main" : ""}>${hasNewer ? "Show new envelopes" : "Refresh"}</button>
+    </form>
+    <${Problem} error=${error} />
+    <ul aria-busy=${Boolean(isBusy)}>${matches.map((it) => html`<${Entry} key=${it.index} match=${it} query=${query} onErased=${() => markErased(it.index)} />`)}</ul>
+    <div class="actions">
+      ${next !== null && html`<button aria-busy=${Boolean(isBusy)} onClick=${() => isBusy || more()}>Show older envelopes</button>`}
+      <p class="quiet" role="status">${status()}</p>
+    </div>`;
+}
+
+export function Envelopes() {
+  const { isOwner, isSignedIn } = account.use() ?? {};
+  // A visitor on the node's machine may need the token, and should not get its dialog just for opening the view.
+  const [isRequested, setRequested] = useState(false);
+  return html`<section>
+    <h1>Envelopes</h1>
+    <p>The node signs each ${isOwner ? "answer" : "of your answers"} in an envelope, which proves what the model said. An envelope holds the answer, and only a hash of the question.</p>
+    ${isSignedIn || isRequested
+      ? html`<${Search} />`
+      : html`<div class="placeholder"><p>The list has the answers of all users.</p><button class="main" onClick=${() => setRequested(true)}>Show envelopes</button></div>`}
+  </section>`;
+}
