@@ -94,6 +94,7 @@ async fn memory(store: &Arc<Store>) -> Memory {
     let service = Arc::new(PatternService::new(PatternServiceDeps {
         store: Arc::clone(store),
         embedder: Arc::new(NgramEmbedder::default()),
+        documents: Default::default(),
         bounds,
         computing_max: 2,
         now_ms: clock::now_ms,

@@ -129,6 +129,7 @@ pub mod http {
     mod ledger;
     pub mod limits;
     mod mcp;
+    mod memory;
     mod metrics;
     mod models;
     mod ollama;

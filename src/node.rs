@@ -347,7 +347,7 @@ async fn start_actors<T>(
         gates: gates.clone(),
         store: Arc::clone(&store),
         peer_slots: places.clone(),
-        edge,
+        edge: edge.clone(),
         events: events.clone(),
         meter: metrics.federation_meter(),
     };
@@ -370,8 +370,15 @@ async fn start_actors<T>(
     };
     let (consensus_child, consensus) =
         plan.actor_spec(consensus::NAME, move || consensus_actor.clone());
+    let documents = pattern_memory::DocumentDeps {
+        edge: Some(edge),
+        accounts: accounts.clone(),
+        account_chunks_max: config.patterns.account_chunks_max,
+    };
     let memory = pattern_memory::PatternMemoryActor {
-        service: patterns::build_pattern_service(config, &store, &embedder, &events, &metrics),
+        service: patterns::build_pattern_service(
+            config, &store, &embedder, documents, &events, &metrics,
+        ),
         identity: identity.clone(),
         consensus: consensus.clone(),
         now_ms: clock::now_ms,

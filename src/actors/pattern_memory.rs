@@ -7,6 +7,7 @@
 //! Elevations are decided by the consensus actor, which starts earlier. A proposal is persisted before it is submitted,
 //! so its decision is picked up even if either actor crashes meanwhile.
 
+mod encoders;
 mod job;
 mod service;
 
@@ -22,7 +23,7 @@ use bizra_domain::pattern::{
 };
 use job::{PatternChange, PatternWriteJob};
 use service::unavailable_error;
-pub use service::{PatternService, PatternServiceDeps};
+pub use service::{DocumentDeps, PatternService, PatternServiceDeps};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -135,6 +136,24 @@ impl Actor for PatternMemoryActor {
                     reply.send(memory.propose_for_validator_approval(id, deadline).await)
                 });
             }
+            PatternMemoryMsg::AddDocument { document, text, progress, reply } => context
+                .spawn_reply(reply, async move {
+                    service.add_document(document, text, &progress).await
+                }),
+            PatternMemoryMsg::ListDocuments { account, reply } => {
+                context.spawn_reply(reply, async move { service.list_documents(account).await })
+            }
+            PatternMemoryMsg::ForgetDocument { account, name, reply } => context
+                .spawn_uncancellable(async move {
+                    reply.send(service.forget_documents(account, Some(name)).await)
+                }),
+            PatternMemoryMsg::SearchSources { account, text, limit, reply } => {
+                context.spawn_reply(reply, async move {
+                    service.search_sources(account, &text, limit).await
+                })
+            }
+            PatternMemoryMsg::ChooseSources { account, query, reply } => context
+                .spawn_reply(reply, async move { service.choose_sources(account, &query).await }),
         }
         Ok(())
     }
@@ -233,7 +252,8 @@ impl PatternMemoryActor {
         Ok(self.consensus.find(deadline, id).await.map_err(unavailable_error)??)
     }
 
-    /// Periodically persists the patterns' search hit counts and polls pending consensus proposals. Never returns.
+    /// Periodically persists the patterns' search hit counts, deletes orphaned documents and polls pending consensus
+    /// proposals. Never returns.
     async fn maintenance_loop(self) {
         let mut ticks = interval(MAINTENANCE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -241,6 +261,7 @@ impl PatternMemoryActor {
         loop {
             ticks.tick().await;
             self.service.flush_search_hit_counts().await;
+            self.service.forget_documents_of_revoked_keys().await;
             self.poll_proposals(&mut unheard).await;
         }
     }

@@ -73,6 +73,11 @@ impl Actor for PreferencesActor {
                     reply.send(preferences.record_choice(subject, choice).await);
                 })
             }
+            PreferencesMsg::Set { subject, choice, reply } => {
+                context.spawn_uncancellable(async move {
+                    reply.send(preferences.set_choice(subject, choice).await);
+                })
+            }
             PreferencesMsg::Forget { subject, selection, reply } => {
                 context.spawn_uncancellable(async move {
                     reply.send(preferences.delete_preferences(subject, selection).await);
@@ -116,6 +121,17 @@ impl PreferencesActor {
             self.update_user_count_gauge().await;
         }
         Ok(observed)
+    }
+
+    async fn set_choice(
+        &self,
+        subject: PreferenceSubjectId,
+        choice: ValidatedPreference,
+    ) -> Result<(), PreferencesError> {
+        let set = self.store.set_preference(subject, choice, (self.now_ms)(), self.bounds).await;
+        set.map_err(map_store_error)??;
+        self.update_user_count_gauge().await;
+        Ok(())
     }
 
     async fn delete_preferences(

@@ -15,6 +15,9 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum bytes of text extracted from one PDF: about 250,000 tokens.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
+/// Last line of a text that was cut at the size limit.
+pub const TRUNCATION_NOTE: &str = "[The rest of this PDF was left out.]";
+
 /// Maximum cached PDF extraction results. A coding agent resends each PDF with every request, and the backend's prompt
 /// cache hits only if the extracted text stays the same.
 const CACHED_MAX: usize = 128;
@@ -116,9 +119,7 @@ async fn extract_in_child_process(pdf: &[u8]) -> std::io::Result<PdfExtractionRe
     }
     let text = String::from_utf8_lossy(&bytes);
     Ok(match text.trim() {
-        text if bytes.len() == TEXT_BYTES_MAX => {
-            Ok(format!("{text}\n[The rest of this PDF was left out.]").into())
-        }
+        text if bytes.len() == TEXT_BYTES_MAX => Ok(format!("{text}\n{TRUNCATION_NOTE}").into()),
         _ if !child.wait().await?.success() => Err("the PDF is damaged, encrypted or too complex"),
         "" => Err("the PDF has no text layer; send its pages as images"),
         text => Ok(text.into()),

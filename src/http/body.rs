@@ -25,6 +25,7 @@ use crate::http::body::strict::StrictDeserializer;
 use crate::http::error::ApiError;
 use crate::http::error_shape::ErrorFormat;
 use crate::http::limits::HttpLimits;
+use crate::http::memory::DOCUMENTS;
 
 /// Maximum number of JSON values in a request body. Bounds memory use, since each parsed value takes about 100 bytes.
 const VALUES_MAX: usize = 1 << 19;
@@ -153,7 +154,8 @@ pub(super) async fn buffer_json_body(
         return Ok(request);
     }
     let body = std::mem::take(request.body_mut());
-    let has_prompt = shape != ErrorFormat::Native || request.uri().path().ends_with("/bundle");
+    let path = request.uri().path();
+    let has_prompt = shape != ErrorFormat::Native || path.ends_with("/bundle") || path == DOCUMENTS;
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);

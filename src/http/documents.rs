@@ -17,7 +17,7 @@ use crate::http::generation::GenerationRequestContext;
 const FILES_MAX: usize = 64;
 
 /// Timeout for extracting all PDFs of one request.
-const EXTRACT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const EXTRACT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Text extracted from the PDFs attached to a request, keyed by the digest of each file's base64 data. Extraction runs
 /// first, so that parsing the request needs no I/O.
@@ -47,15 +47,7 @@ impl ExtractedPdfTexts {
             if let Some(values) = value.as_array() {
                 left.extend(values);
             } else if let Some(encoded) = embedded_file_base64(value) {
-                let text = match STANDARD.decode(encoded.trim()) {
-                    Ok(bytes) if bytes.trim_ascii_start().starts_with(b"%PDF") => {
-                        reader.extract_text(bytes.trim_ascii_start(), client, deadline).await
-                    }
-                    Ok(bytes) => String::from_utf8(bytes)
-                        .map(Into::into)
-                        .map_err(|_| "the node reads PDFs and UTF-8 text"),
-                    Err(_) => Err("the file data is not valid base64"),
-                };
+                let text = read_base64_file(encoded, reader, client, deadline).await;
                 texts.insert(domain_separated_digest(encoded.as_bytes()), text);
             } else {
                 left.extend(
@@ -72,6 +64,24 @@ impl ExtractedPdfTexts {
             .ok_or("file URLs and ids are not supported; send the bytes in base64")?;
         let text = self.0.get(&domain_separated_digest(encoded.as_bytes()));
         text.cloned().unwrap_or(Err("the request has too many files"))
+    }
+}
+
+/// Returns the text of a PDF or a UTF-8 file that is given in base64.
+pub(super) async fn read_base64_file(
+    encoded: &str,
+    reader: &PdfReader,
+    client: ClientIdentity,
+    deadline: Instant,
+) -> PdfExtractionResult {
+    match STANDARD.decode(encoded.trim()) {
+        Ok(bytes) if bytes.trim_ascii_start().starts_with(b"%PDF") => {
+            reader.extract_text(bytes.trim_ascii_start(), client, deadline).await
+        }
+        Ok(bytes) => String::from_utf8(bytes)
+            .map(Into::into)
+            .map_err(|_| "the node reads PDFs and UTF-8 text"),
+        Err(_) => Err("the file data is not valid base64"),
     }
 }
 

@@ -3,9 +3,11 @@
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bizra_api::preferences::AppliedPreferences;
+use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
-use bizra_domain::inference::{InferenceError, ModelLoadOptions};
+use bizra_domain::inference::{InferenceError, InferenceRequest, ModelLoadOptions};
+use bizra_domain::pattern::sources::PromptSources;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
@@ -19,7 +21,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::history::UnreadableContentSubstitutions;
 use crate::http::openai::models::AUTO;
 use crate::http::request_id::{RequestId, random_bytes};
-use crate::http::{preferences, stream, tool_loop};
+use crate::http::{memory, preferences, stream, tool_loop};
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::SealedAnswer;
 
@@ -45,6 +47,8 @@ pub(super) struct AnswerWithRequestChanges {
 pub(super) struct AppliedRequestChanges {
     /// Preferences added to the system prompt, if requested.
     pub(super) preferences: Option<AppliedPreferences>,
+    /// Sources recalled into the messages, if requested.
+    pub(super) memory: Option<PromptSources>,
     /// Request content that the model cannot read and that was replaced or omitted.
     pub(super) substitutions: UnreadableContentSubstitutions,
 }
@@ -224,6 +228,52 @@ impl GenerationRequestContext {
         })
     }
 
+    /// Adds the preferences and the recalled sources that the request or its API key asks for. This follows validation, so
+    /// they do not count toward the limit on a prompt's characters.
+    async fn personalize(
+        &self,
+        request: &mut InferenceRequest,
+        wants_memory: Option<bool>,
+        preferences_of: Option<(&'static str, String)>,
+    ) -> Result<AppliedRequestChanges, ApiError> {
+        let Self { app, client, deadline, .. } = self;
+        let is_chat = request.form == InferenceRequestKind::Chat;
+        if wants_memory == Some(true) && !is_chat {
+            let error = "memory is only supported in chat requests";
+            return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
+        }
+        let (key_has_memory, key_has_preferences) = match client {
+            ClientIdentity::Key(_) if is_chat => {
+                let keys = app.handles.accounts.budgets();
+                keys.key_for_client(*client)
+                    .map(|key| (key.terms.memory, key.terms.preferences))
+                    .unwrap_or_default()
+            }
+            _ => (false, false),
+        };
+        let (uses_memory, mut edits) =
+            (wants_memory.unwrap_or(key_has_memory), AppliedRequestChanges::default());
+        if uses_memory || key_has_preferences || preferences_of.is_some() {
+            let named = preferences_of.as_ref().map(|(path, name)| (*path, name.as_str()));
+            let subject = preferences::resolve_subject(app, *client, named)?;
+            let soon = deadline.capped_to_timeout(app.limits.request_timeout);
+            let (system, applied) = preferences::add_preferences_to_system_prompt(
+                app,
+                soon,
+                subject,
+                request.system.take(),
+            )
+            .await?;
+            (request.system, edits.preferences) = (system, Some(applied));
+        }
+        if uses_memory {
+            edits.memory = Some(
+                Box::pin(memory::add_sources_to_chat(app, *deadline, *client, request)).await?,
+            );
+        }
+        Ok(edits)
+    }
+
     /// Generates the answer and returns it as a complete or streamed response.
     ///
     /// # Errors
@@ -244,34 +294,14 @@ impl GenerationRequestContext {
         raw.never_external |= self.never_external;
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
         let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, count).await?;
+        let wants_memory = raw.memory;
         let request = raw.validate(&self.app.limits.prompts);
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
         (request.backend, request.session_id) = (backend, self.session_id.clone());
-        let mut preferences = None;
-        if let Some((place, subject)) = preferences_of {
-            let key = self
-                .app
-                .handles
-                .accounts
-                .budgets()
-                .key_for_client(self.client)
-                .map(|key| key.name.clone());
-            if key.is_some_and(|name| name != subject) {
-                let error = "an API key can only read the preferences of the subject (user) with the same name as the key";
-                return Err(ApiError::forbidden("NOT_FOR_KEYS", error).with_details(place));
-            }
-            // Added after validation, so that it does not count toward the caller's limits.
-            let (soon, system) = (
-                self.deadline.capped_to_timeout(self.app.limits.request_timeout),
-                request.system.take(),
-            );
-            let (system, told) = preferences::add_preferences_to_system_prompt(
-                &self.app, soon, place, &subject, system,
-            )
-            .await?;
-            (request.system, preferences) = (system, Some(told));
-        }
-        let edits = AppliedRequestChanges { preferences, substitutions };
+        let edits = AppliedRequestChanges {
+            substitutions,
+            ..self.personalize(&mut request, wants_memory, preferences_of).await?
+        };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(
                 self, request, edits, is_stream, encoder,

@@ -7,6 +7,7 @@ use bizra_api::inference::{
     DiscoveredModel, DiscoveredModelList, GateScores, GeneratedAnswer, InferenceGenerateRequest,
     PromptWithRoutingOptions, RecommendTierRequest, RecommendTierResponse, TextDeltaEvent,
 };
+use bizra_api::memory::{AppliedMemory, MemorySource};
 use bizra_api::parameters::GenerationParameters;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::request::RawInferenceRequest;
@@ -73,6 +74,10 @@ fn gate_scores_for_response(receipts: &[(&'static str, GateCheckReceipt)]) -> Ga
 impl From<AnswerWithRequestChanges> for GeneratedAnswer {
     fn from(AnswerWithRequestChanges { answer, edits }: AnswerWithRequestChanges) -> Self {
         let preferences = edits.preferences;
+        let memory = edits.memory.map(|it| AppliedMemory {
+            left_out: it.left_out,
+            sources: it.sources.into_iter().map(|it| MemorySource::new(it, answer.salt)).collect(),
+        });
         let generated = answer.generated;
         let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
         Self {
@@ -94,6 +99,7 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             ttft_ms: duration_to_ms(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
+            memory,
             scores: gate_scores_for_response(&answer.receipts),
             salt: answer.salt,
             envelope: answer.envelope.json,
@@ -140,6 +146,7 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
         system: request.system,
         tier: request.tier,
         model: request.model,
+        memory: request.memory,
         ..RawInferenceRequest::default()
     };
     let raw = GenerationParameters::from_request_body(body, &[])?.apply_to(raw)?;

@@ -9,6 +9,7 @@ use bizra_api::ledger::{
 use bizra_domain::ledger::{
     ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS, StoredApiKey,
 };
+use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_domain::rate::ClientIdentity;
 use hyper::StatusCode;
 use serde::Deserialize;
@@ -170,7 +171,7 @@ async fn reactivate_key(
 
 /// Revokes an API key.
 ///
-/// WebSockets opened with the key are closed. Revocation works even if the disk is full.
+/// WebSockets opened with the key are closed, and its documents and preferences are deleted. Revocation works even if the disk is full.
 #[utoipa::path(
     delete,
     path = "/api/v1/keys/{name}",
@@ -184,6 +185,16 @@ async fn revoke_api_key(
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
     app.auth.notify_revocation();
+    // A later key of the same name may belong to another person.
+    let subject = PreferenceSubjectId::of_key(Some(&revoked.name));
+    let forgotten =
+        app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;
+    if !matches!(forgotten, Ok(Ok(_))) {
+        tracing::warn!(
+            key = revoked.name,
+            "the preferences of a revoked key remain; run bizra preferences forget"
+        );
+    }
     Ok(Json(revoked))
 }
 

@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use bizra_api::agents::OpenAiFunction;
-use bizra_api::parameters::GenerationParameters;
+use bizra_api::parameters::{BizraRequestExtensions, GenerationParameters};
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
@@ -119,6 +119,8 @@ pub(in crate::http) struct OllamaCommonRequestFields {
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     keep_alive: Value,
+    /// Options specific to this server, which are not part of Ollama's API.
+    bizra: Option<BizraRequestExtensions>,
     /// Log probability options. Results are returned in the final line.
     #[serde(flatten)]
     logprobs: ChatLogprobOptions,
@@ -481,6 +483,7 @@ impl OllamaCommonRequestFields {
                 keep_alive: read_keep_alive(&self.keep_alive)?,
                 context_tokens,
             },
+            memory: self.bizra.and_then(|bizra| bizra.memory),
             ..raw
         };
         if let Some(tokens) = options.remove("num_predict") {

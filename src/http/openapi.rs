@@ -13,6 +13,7 @@ pub(super) mod shapes;
 
 use bizra_api::error::ErrorBody;
 use bizra_api::inference::TextDeltaEvent;
+use bizra_api::memory::DocumentProgressEvent;
 use bizra_api::schema::{AnyJson, LogTilePath};
 use serde_json::Value;
 use utoipa::OpenApi;
@@ -40,6 +41,7 @@ use crate::http::router;
         LogTilePath,
         forms::UiFileName,
         TextDeltaEvent,
+        DocumentProgressEvent,
         chunks::ChatCompletionChunk,
         chunks::TextCompletionChunk,
     )),

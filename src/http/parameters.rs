@@ -46,6 +46,7 @@ impl GenerationParametersExt for GenerationParameters {
 
     fn apply_to(self, raw: RawInferenceRequest) -> Result<RawInferenceRequest, ApiError> {
         Ok(RawInferenceRequest {
+            memory: self.bizra.as_ref().and_then(|bizra| bizra.memory).or(raw.memory),
             tier: self.bizra.and_then(|bizra| bizra.tier).or(raw.tier),
             max_tokens: merge_aliases(
                 ("max_tokens", self.max_tokens),

@@ -167,6 +167,7 @@ pub(super) async fn recall(
         tags: PatternTags::new(request.tags)?,
         source: request.source.as_deref().map(PatternSubmitterName::new).transpose()?,
         is_elevated: request.elevated,
+        account: None,
     };
     let limit = request.limit.unwrap_or(RECALL_DEFAULT);
     let query = Box::new(Wanted::new(near, limit, request.min_similarity, filter)?);

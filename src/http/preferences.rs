@@ -5,23 +5,26 @@ use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::preferences::{
-    AppliedPreferences, DeletePreferencesRequest, DeletePreferencesResponse, PreferenceResponse,
-    PreferenceSubjectPage, PreferenceSubjectSummary, PreferencesOfSubject, PromptPreviewRequest,
-    PromptPreviewResponse, RecordPreferenceRequest, RecordPreferenceResponse,
+    AppliedPreferences, DeletePreferencesRequest, DeletePreferencesResponse, OwnPreferences,
+    PreferenceResponse, PreferenceSubjectPage, PreferenceSubjectSummary, PreferencesOfSubject,
+    PromptPreviewRequest, PromptPreviewResponse, RecordPreferenceRequest, RecordPreferenceResponse,
+    SetPreferenceRequest,
 };
 use bizra_api::schema::SubjectText;
+use bizra_domain::ledger::ApiKeyDenial;
 use bizra_domain::preference;
 use bizra_domain::preference::{
     InvalidPreference, PAGE_MAX, PreferenceKind, PreferenceSetting, PreferenceSubjectId,
     PreferenceSubjectPagination, PreferencesToDelete, ValidatedPreference, append_preferences,
 };
+use bizra_domain::rate::ClientIdentity;
 use bizra_proof::reject::RejectCode;
 use hyper::StatusCode;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
-use crate::http::app::{AppState, RequestDeadline};
+use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::page::{next_cursor, validate_page_size};
@@ -47,7 +50,73 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Act,
             [routes!(record_choice), routes!(delete_preferences)],
         ),
+        route_group(
+            AccessClass::Act,
+            RateLimitClass::Act,
+            RouteTimeoutKind::Act,
+            [routes!(own_preferences), routes!(set_preference)],
+        )
+        .allow_api_keys(),
     ]
+}
+
+/// Returns the caller's preferences, and the values that it may choose.
+#[utoipa::path(get, path = "/api/v1/preferences/own", responses((status = 200, body = OwnPreferences)))]
+async fn own_preferences(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+) -> Result<Json<OwnPreferences>, ApiError> {
+    let stored = preferences_of(&app, deadline, resolve_subject(&app, client, None)?).await?;
+    let automatic = app
+        .handles
+        .accounts
+        .budgets()
+        .key_for_client(client)
+        .is_some_and(|key| key.terms.preferences || key.terms.memory);
+    let choices =
+        PreferenceKind::ALL.into_iter().filter(|it| *it != PreferenceKind::Custom).map(|kind| {
+            let values = kind.allowed_values().iter().map(|it| it.value.to_owned());
+            (kind.as_str().to_owned(), values.collect())
+        });
+    Ok(Json(OwnPreferences { stored, automatic, choices: choices.collect() }))
+}
+
+/// Sets or clears a preference directly, and returns all preferences of the subject.
+///
+/// The value is active at once. An API key can only set its own preferences.
+#[utoipa::path(
+    post,
+    path = "/api/v1/preferences/set",
+    request_body = SetPreferenceRequest,
+    responses(
+        (status = 200, body = PreferencesOfSubject),
+        (status = 403, description = "The value resembles an instruction, a secret or personal data \
+                                      (`PREFERENCE_REFUSED`), the subject is not the API key's, or the host or origin \
+                                      is not allowed."),
+        (status = 409, description = "The limit on subjects, or on this subject's custom preferences, \
+                                      is reached (`PREFERENCES_FULL`)."),
+        (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
+    ),
+)]
+async fn set_preference(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    JsonBody(request): JsonBody<SetPreferenceRequest>,
+) -> Result<Json<PreferencesOfSubject>, ApiError> {
+    let SetPreferenceRequest { subject, r#type, key, value } = request;
+    let subject = resolve_subject(&app, client, subject.as_deref().map(|it| ("$.subject", it)))?;
+    let setting = PreferenceSetting::parse(PreferenceKind::parse(&r#type)?, key.as_deref())?;
+    let preferences = &app.handles.preferences;
+    if let Some(value) = value {
+        preferences
+            .set(deadline, subject.clone(), ValidatedPreference::parse(setting, &value)?)
+            .await??;
+    } else {
+        preferences.forget(deadline, subject.clone(), PreferencesToDelete::Slot(setting)).await??;
+    }
+    preferences_of(&app, deadline, subject).await.map(Json)
 }
 
 /// Records that a subject (a user) chose a preference value, such as a formal answer style.
@@ -99,9 +168,17 @@ pub(super) async fn list_subject_preferences(
 ) -> Result<Json<PreferencesOfSubject>, ApiError> {
     let Path(subject) = subject?;
     let subject = parse_preference_subject_id("subject", &subject)?;
+    preferences_of(&app, deadline, subject).await.map(Json)
+}
+
+async fn preferences_of(
+    app: &AppState,
+    deadline: Deadline,
+    subject: PreferenceSubjectId,
+) -> Result<PreferencesOfSubject, ApiError> {
     let profile = app.handles.preferences.find(deadline, subject.clone()).await??;
     let preferences = profile.entries().into_iter().map(PreferenceResponse::from).collect();
-    Ok(Json(PreferencesOfSubject { subject: subject.to_string(), preferences }))
+    Ok(PreferencesOfSubject { subject: subject.to_string(), preferences })
 }
 
 /// Pagination parameters for listing the subjects (users) that have preferences.
@@ -187,35 +264,53 @@ pub(super) async fn preview_system_prompt(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<PromptPreviewRequest>,
 ) -> Result<Json<PromptPreviewResponse>, ApiError> {
-    let (system, applied) = add_preferences_to_system_prompt(
-        &app,
-        deadline,
-        "$.subject",
-        &request.subject,
-        request.system,
-    )
-    .await?;
+    let subject = parse_preference_subject_id("$.subject", &request.subject)?;
+    let (system, applied) =
+        add_preferences_to_system_prompt(&app, deadline, subject, request.system).await?;
     Ok(Json(PromptPreviewResponse { system, applied }))
 }
 
 /// Appends a subject's preferences to `system`, and returns the result and the applied preferences. The appended text does
-/// not count against the prompt length limit. `json_path` is the subject's JSON path, for errors.
+/// not count against the prompt length limit.
 ///
 /// # Errors
-/// 400 for an invalid subject name, and errors of the preferences actor.
+/// Errors of the preferences actor.
 pub(super) async fn add_preferences_to_system_prompt(
     app: &AppState,
     deadline: Deadline,
-    json_path: &str,
-    subject: &str,
+    subject: PreferenceSubjectId,
     system: Option<String>,
 ) -> Result<(Option<String>, AppliedPreferences), ApiError> {
-    let subject = parse_preference_subject_id(json_path, subject)?;
     let preference::RenderedPreferences { text, included: told, left_out } =
         app.handles.preferences.render(deadline, subject.clone()).await??;
     let system = append_preferences(system, text.as_deref());
     let applied = told.into_iter().map(PreferenceResponse::from).collect();
     Ok((system, AppliedPreferences { subject: subject.to_string(), text, applied, left_out }))
+}
+
+/// Returns the subject that a request names, given as (JSON path, name), or else the client's own.
+///
+/// # Errors
+/// 400 for an invalid name, 403 if an API key names another subject than its own.
+pub(super) fn resolve_subject(
+    app: &AppState,
+    client: ClientIdentity,
+    named: Option<(&str, &str)>,
+) -> Result<PreferenceSubjectId, ApiError> {
+    let key = app.handles.accounts.budgets().key_for_client(client).map(|key| key.name.clone());
+    if key.is_none() && client.is_api_key_or_member() {
+        return Err(ApiKeyDenial::Key.into());
+    }
+    let own = PreferenceSubjectId::of_key(key.as_deref());
+    match named {
+        None => Ok(own),
+        Some((json_path, name)) if key.is_some() && name != own.as_str() => {
+            let error =
+                format!("this API key can only use the preferences of the subject (user) {own}");
+            Err(ApiError::forbidden("NOT_FOR_KEYS", error).with_details(json_path))
+        }
+        Some((json_path, name)) => parse_preference_subject_id(json_path, name),
+    }
 }
 
 fn parse_preference_subject_id(

@@ -32,8 +32,8 @@ use crate::http::server::PeerAddr;
 use crate::http::{
     actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, decisions, docs,
     envelope, envelope_search, federation, findings, gates, health, identity, inference, infill,
-    ledger, mcp, metrics, models, ollama, openai, patterns, preferences, rerank, status, tlog,
-    token, ui, ws,
+    ledger, mcp, memory, metrics, models, ollama, openai, patterns, preferences, rerank, status,
+    tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -133,6 +133,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         agents::routes(),
         mcp::routes(),
         patterns::routes(),
+        memory::routes(),
         federation::routes(),
         chain::routes(),
         ledger::routes(),

@@ -41,7 +41,7 @@ const HEADERS_DELAY_MAX: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Header that disables nginx's response buffering.
-const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+pub(super) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// Generation task behind a stream. Aborted on drop, which happens when the client disconnects.
 #[derive(Debug)]

@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use bizra_domain::federation::{ProposalError, RecordedProposal};
+use bizra_domain::pattern::document::{DocumentId, DocumentSummary, MemoryAccount};
 use bizra_domain::pattern::feedback::PatternFeedback;
+use bizra_domain::pattern::sources::{PromptSources, RecalledSource, SourceQuery};
 use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::{
     Pattern, PatternDraft, PatternError, PatternId, PatternPagination, PatternWithContent,
 };
+use tokio::sync::watch;
 
 use crate::messages::consensus::ConsensusError;
 use crate::messages::requests::requests;
@@ -40,7 +43,51 @@ requests! {
         /// Asks the federation to vote on elevating (endorsing) a pattern, which takes effect once consensus commits
         /// it.
         elevate => Elevate { id: PatternId } -> Result<PatternEndorsementOutcome, PatternMemoryError>;
+        /// Chunks, embeds and stores a document, in place of any with the same id. Replies once it is persisted.
+        add_document => AddDocument { document: DocumentId, text: Arc<str>, progress: watch::Sender<DocumentProgress> }
+            -> Result<DocumentSummary, PatternMemoryError>;
+        /// Lists the documents of an account.
+        list_documents => ListDocuments { account: String } -> Result<DocumentListing, PatternMemoryError>;
+        /// Deletes a document, and returns its number of chunks; 0 if there is no such document.
+        forget_document => ForgetDocument { account: String, name: String } -> Result<usize, PatternMemoryError>, once;
+        /// Returns up to `limit` patterns that an account may read, most relevant to `text` first.
+        search_sources => SearchSources { account: MemoryAccount, text: String, limit: usize }
+            -> Result<SourceSearchResult, PatternMemoryError>;
+        /// Chooses the sources of a chat request, and remembers them for its later turns.
+        choose_sources => ChooseSources { account: MemoryAccount, query: Box<SourceQuery> }
+            -> Result<PromptSources, PatternMemoryError>;
     }
+}
+
+/// Progress of embedding a document.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DocumentProgress {
+    /// Number of chunks that have been embedded.
+    pub embedded: usize,
+    /// Total number of chunks; 0 until the text has been split.
+    pub chunks: usize,
+}
+
+/// The documents of an account, and the models that serve them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DocumentListing {
+    /// Documents, by name.
+    pub documents: Vec<DocumentSummary>,
+    /// Maximum number of chunks per account.
+    pub chunks_max: usize,
+    /// Model that embeds new documents, if one is installed.
+    pub embedding_model: Option<String>,
+    /// Model that reranks matches, if one is installed.
+    pub rerank_model: Option<String>,
+}
+
+/// Matches of a search in an account's memory.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct SourceSearchResult {
+    /// Matches, most relevant first, numbered from 1.
+    pub sources: Vec<RecalledSource>,
+    /// Model that reranked the matches, if any did.
+    pub rerank_model: Option<String>,
 }
 
 /// Pattern returned by a similarity search.
@@ -92,6 +139,22 @@ pub enum PatternMemoryError {
     /// The text could not be embedded.
     #[error("failed to embed the text: {0}")]
     Embedding(String),
+    /// Documents need an embedding model, and none is installed.
+    #[error(
+        "documents need an embedding model on this machine; to install one, run: bizra models pull all-minilm"
+    )]
+    NoEmbeddingModel,
+    /// A document cannot be searched, because the model that embedded it is gone.
+    #[error(
+        "the document {document} was embedded with {model}, which has been removed or replaced; add the document again, \
+         delete it, or restore the model with: bizra models pull {model}"
+    )]
+    EmbeddingModelChanged {
+        /// Name of the document.
+        document: String,
+        /// Name of the model.
+        model: String,
+    },
     /// The node's database, or an actor that the pattern memory depends on, failed.
     #[error("pattern memory is temporarily unavailable: {0}")]
     Unavailable(String),

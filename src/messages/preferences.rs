@@ -28,6 +28,8 @@ requests! {
         /// persisted.
         observe => Observe { subject: PreferenceSubjectId, choice: ValidatedPreference }
             -> Result<PreferenceObservationResult, PreferencesError>, once;
+        /// Makes a value the active preference of a user (`subject`). Replies once that is persisted.
+        set => Set { subject: PreferenceSubjectId, choice: ValidatedPreference } -> Result<(), PreferencesError>;
         /// Deletes the selected preferences of a user (`subject`), and returns the number of deleted values once that
         /// is persisted.
         forget => Forget { subject: PreferenceSubjectId, selection: PreferencesToDelete }

@@ -9,7 +9,7 @@ use bizra_domain::pattern::PatternLimits;
 use bizra_os::clock;
 use bizra_store::Store;
 
-use crate::actors::pattern_memory::{PatternService, PatternServiceDeps};
+use crate::actors::pattern_memory::{DocumentDeps, PatternService, PatternServiceDeps};
 use crate::messages::event::EventBus;
 use crate::metrics::Metrics;
 
@@ -18,6 +18,7 @@ pub(super) fn build_pattern_service(
     config: &Config,
     store: &Arc<Store>,
     embedder: &Arc<dyn Embed>,
+    documents: DocumentDeps,
     events: &EventBus,
     metrics: &Metrics,
 ) -> Arc<PatternService> {
@@ -25,6 +26,7 @@ pub(super) fn build_pattern_service(
     Arc::new(PatternService::new(PatternServiceDeps {
         store: Arc::clone(store),
         embedder: Arc::clone(embedder),
+        documents,
         bounds: PatternLimits {
             patterns_max: limits.patterns_max,
             bytes_max: limits.bytes_max,

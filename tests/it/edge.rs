@@ -72,6 +72,7 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         estimated_prompt_tokens: None,
         salt: None,
         session_id: None,
+        source_texts: Vec::new(),
         is_streamed: false,
         backend: None,
     }

@@ -139,7 +139,7 @@ fn the_actor_call_graph_has_no_cycles() {
     assert_eq!(called("envelope"), ["gate_chain", "identity"]);
     assert_eq!(called("inference_router"), ["backend", "envelope", "gate_chain"]);
     assert_eq!(called("consensus"), ["identity"]);
-    assert_eq!(called("pattern_memory"), ["consensus", "identity"]);
+    assert_eq!(called("pattern_memory"), ["backend", "consensus", "identity"]);
     assert!(called("http").contains(&"supervisor"), "{calls:?}");
     // A supervisor calls only its children, from a task, and a tree has no cycles.
     assert!(calls.get_mut("supervisor").unwrap().remove("supervisor"));

@@ -25,6 +25,7 @@ use crate::live::{self, Client, SECOND};
 
 mod data;
 mod matrix;
+mod memory;
 mod search;
 
 const GENERATE: &str = "/inference/generate";

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::envelope::Envelope;
+use crate::memory::AppliedMemory;
 use crate::parameters::GenerationParameters;
 use crate::preferences::AppliedPreferences;
 use crate::schema::{
@@ -45,6 +46,8 @@ pub struct PromptWithRoutingOptions {
     /// Subject (user name) whose stored preferences are appended to `system`. Default: none.
     #[schema(value_type = Option<SubjectText>)]
     pub preferences_of: Option<String>,
+    /// Whether to answer from the caller's documents and preferences. Default: as the API key says, or else false.
+    pub memory: Option<bool>,
     /// Backend tier to run on (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's
     /// estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
@@ -119,6 +122,9 @@ pub struct GeneratedAnswer {
     /// envelope.
     #[schema(required)]
     pub preferences: Option<AppliedPreferences>,
+    /// Sources that were recalled into the prompt; absent unless `memory` was on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<AppliedMemory>,
     /// Scores of the failed gates and of the moderation model, by checked part (such as `input`) and gate. Not covered by
     /// the signature; absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

@@ -33,6 +33,7 @@ pub mod health;
 pub mod identity;
 pub mod inference;
 pub mod ledger;
+pub mod memory;
 pub mod models;
 pub mod parameters;
 pub mod patterns;

@@ -131,6 +131,9 @@ pub struct BizraRequestExtensions {
     /// Subject (user name) whose stored preferences are appended to the system prompt. Chat only.
     #[schema(value_type = Option<SubjectText>)]
     pub preferences_of: Option<String>,
+    /// Whether to answer from the caller's documents and preferences. Chat only. Default: as the API key says, or else
+    /// false.
+    pub memory: Option<bool>,
     /// Backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]

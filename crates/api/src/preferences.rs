@@ -1,5 +1,7 @@
 //! Learned user preferences: `/api/v1/preferences`.
 
+use std::collections::BTreeMap;
+
 use bizra_domain::preference::PreferenceWithConfidence;
 use bizra_gates::score::Score;
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,34 @@ pub struct RecordPreferenceRequest {
     /// Chosen value: one of the predefined values of the preference type, or at most three plain words for a custom
     /// preference. Values that resemble a model instruction, a secret or personal data are rejected.
     pub value: String,
+}
+
+/// Request to set or clear one preference directly.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "type": "language", "value": "German" })))]
+pub struct SetPreferenceRequest {
+    /// Subject (user name). Default: the caller's, which is the name of its API key, or `owner`.
+    #[schema(value_type = Option<SubjectText>)]
+    pub subject: Option<String>,
+    /// Category of the preference, such as `style` or `custom`.
+    pub r#type: String,
+    /// Name of a custom preference: at most three words of `a-z` and `0-9`, joined by `_`.
+    pub key: Option<String>,
+    /// New value, as for an observation; null clears the preference.
+    #[schema(required)]
+    pub value: Option<String>,
+}
+
+/// The caller's preferences, and the values that it may choose.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct OwnPreferences {
+    /// The caller's subject and its values.
+    #[serde(flatten)]
+    pub stored: PreferencesOfSubject,
+    /// Whether the caller's API key applies them to every chat. Otherwise they apply to requests with `memory`.
+    pub automatic: bool,
+    /// For each type other than `custom`, the allowed values.
+    pub choices: BTreeMap<String, Vec<String>>,
 }
 
 /// A learned user preference: one observed value with its confidence.

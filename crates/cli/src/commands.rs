@@ -436,16 +436,24 @@ pub(super) fn text_or_stdin(text: String) -> Result<String, CliError> {
     if text == "-" { read_text(Path::new("-")) } else { Ok(text) }
 }
 
+fn input_name(path: &Path) -> String {
+    if path.as_os_str() == "-" { "standard input".into() } else { path.display().to_string() }
+}
+
 pub(super) fn read_text(path: &Path) -> Result<String, CliError> {
-    let name =
-        if path.as_os_str() == "-" { "standard input".into() } else { path.display().to_string() };
-    let mut bytes = Vec::new();
+    String::from_utf8(read_bytes(path)?)
+        .map_err(|_| CliError::Usage(format!("{} is not UTF-8", input_name(path))))
+}
+
+/// Reads a file, or standard input for `-`.
+pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, CliError> {
+    let (name, mut bytes) = (input_name(path), Vec::new());
     let read = open_input(path)?.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes);
     read.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         return Err(CliError::Usage(format!("{name} is larger than {INPUT_BYTES_MAX} bytes")));
     }
-    String::from_utf8(bytes).map_err(|_| CliError::Usage(format!("{name} is not UTF-8")))
+    Ok(bytes)
 }
 
 /// Reads a file, or standard input for `-`, with the strict JSON parser.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bizra_api::memory::AppliedMemory;
 use bizra_os::private_file;
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
 use bizra_terminal::printable;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use crate::client::NodeClient;
 use crate::commands::{CommandOutputStreams, json_object_omitting_none, text_or_stdin};
 use crate::federation::serving_peer_name;
-use crate::show;
+use crate::{patterns, show};
 
 /// Timeout for a complete answer, or for the start of a stream. A large model on a small machine takes minutes.
 pub(super) const GENERATE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -30,6 +31,9 @@ pub(super) struct GenerateArgs {
     /// Apply the learned answer preferences of this subject (user name); see `bizra preferences`
     #[arg(long, value_name = "SUBJECT")]
     preferences_of: Option<String>,
+    /// Answer from your documents, patterns and preferences, and list the sources
+    #[arg(long)]
+    memory: bool,
     /// Backend tier: edge (this node), local (a model server) or pool (another machine) [default: chosen from the
     /// prompt]
     #[arg(long)]
@@ -99,6 +103,7 @@ pub(super) async fn run(
         ("prompt", Some(json!(text_or_stdin(args.prompt.join(" "))?))),
         ("system", args.system.map(Value::from)),
         ("preferences_of", args.preferences_of.map(Value::from)),
+        ("memory", args.memory.then_some(json!(true))),
         ("tier", args.tier.map(Value::from)),
         ("model", args.model.map(Value::from)),
         ("max_tokens", args.max_tokens.map(Value::from)),
@@ -156,6 +161,9 @@ pub(super) async fn run(
     }
     if say.is_json {
         return say.print(&answer, |_| String::new());
+    }
+    if let Ok(memory) = client.parse::<AppliedMemory>(&answer["memory"]) {
+        write!(say.errors, "{}", patterns::format_sources(&memory.sources))?;
     }
     let machine = serving_peer_name(client, &answer).await;
     writeln!(say.errors, "{}", show::format_generation_summary(&answer, machine.as_deref()))?;

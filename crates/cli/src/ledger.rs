@@ -83,6 +83,12 @@ pub(super) struct KeyLimitsArgs {
     /// Fail requests instead of sending them to an external backend [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     never_external: Option<bool>,
+    /// Answer every chat from the key's documents and preferences [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    memory: Option<bool>,
+    /// Apply the key's preferences to every chat [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    preferences: Option<bool>,
 }
 
 const NONE: &str = "none";
@@ -151,6 +157,8 @@ impl KeyLimitsArgs {
             ("priority", self.priority),
             ("allowed_members", allowed_members),
             ("never_external", self.never_external.map(Value::from)),
+            ("memory", self.memory.map(Value::from)),
+            ("preferences", self.preferences.map(Value::from)),
         ]);
         if let (Some(terms), Value::Object(named)) = (limits.as_object_mut(), named) {
             terms.extend(named);

@@ -1,36 +1,65 @@
 //! `bizra patterns`: manages the node's pattern memory.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bizra_api::memory::{
+    AddDocumentRequest, DocumentListResponse, DocumentProgressEvent, DocumentResponse,
+    MemorySearchRequest, MemorySearchResponse, MemorySource,
+};
 use bizra_api::patterns::{
     FeedbackRequest, FeedbackResponse, FeedbackSignRequest, LearnPatternRequest,
-    PatternListResponse, PatternResponse, PatternSearchRequest, PatternSearchResponse,
-    ProposePatternResponse,
+    PatternListResponse, PatternSearchRequest, PatternSearchResponse, ProposePatternResponse,
 };
 use bizra_terminal::error::CliError;
+use bizra_terminal::printable::escape_line;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::{Value, json};
 
 use crate::client::NodeClient;
-use crate::commands::{CommandOutputStreams, read_json, text_or_stdin};
+use crate::commands::{CommandOutputStreams, read_bytes, read_json, text_or_stdin};
 use crate::show;
 
 /// Maximum characters of a pattern's content in a table.
 const PREVIEW_CHARS_MAX: usize = 60;
 
+/// Timeout for a request that may have to load an embedding model first.
+const MODEL_TIMEOUT: Duration = Duration::from_secs(130);
+
+const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left";
+
 #[derive(Debug, Subcommand)]
 pub(super) enum PatternsCommand {
-    /// Add a text to pattern memory; an exact duplicate changes nothing, and a near-duplicate counts as evidence for
-    /// the existing pattern
+    /// Add a text or documents to memory, for chats to recall
     Learn {
         /// Pattern text; - reads standard input
-        content: String,
+        #[arg(required_unless_present = "files")]
+        content: Option<String>,
+        /// Text, Markdown or PDF files to add as private documents; each replaces the document with its file name
+        #[arg(long = "file", value_name = "FILE", num_args = 1.., conflicts_with_all = ["content", "tags", "source"])]
+        files: Vec<PathBuf>,
+        /// Name of the document, if there is one file [default: the file name]
+        #[arg(long, requires = "files")]
+        name: Option<String>,
         /// Topic tag; repeatable
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
         /// Label for the pattern's origin [default: local]
         #[arg(long, value_name = "NAME")]
         source: Option<String>,
+    },
+    /// List your documents
+    Documents,
+    /// Show the sources that a chat would get for a question, from your documents and patterns
+    Search {
+        /// Question; - reads standard input
+        query: String,
+        /// Maximum number of results, up to 100 [default: 4]
+        #[arg(long, value_name = "N")]
+        limit: Option<usize>,
     },
     /// Search for the patterns most similar to a text
     Recall {
@@ -95,10 +124,14 @@ pub(super) enum PatternsCommand {
         #[arg(long)]
         undo: bool,
     },
-    /// Delete a pattern and all its associated data
+    /// Delete a pattern or a document
     Forget {
         /// Pattern id: pat_ followed by 32 hex digits
-        id: String,
+        #[arg(required_unless_present = "document")]
+        id: Option<String>,
+        /// Name of the document to delete
+        #[arg(long, value_name = "NAME", conflicts_with = "id")]
+        document: Option<String>,
     },
 }
 
@@ -146,7 +179,29 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match command {
-        PatternsCommand::Learn { content, tags, source } => {
+        PatternsCommand::Learn { content: None, files, name, .. } => {
+            add_documents(&files, name, client, output).await
+        }
+        PatternsCommand::Documents => {
+            let listed = client.get(&["memory", "documents"]).await?;
+            output.print_response(client, &listed, |it: &DocumentListResponse| {
+                match it.documents.as_slice() {
+                    [] => {
+                        "no documents; add one with: bizra patterns learn --file FILE\n".to_owned()
+                    }
+                    documents => format_documents(documents),
+                }
+            })
+        }
+        PatternsCommand::Search { query, limit } => {
+            let body = MemorySearchRequest { query: text_or_stdin(query)?, limit };
+            let found =
+                client.post_with_timeout(&["memory", "search"], &body, MODEL_TIMEOUT).await?;
+            output.print_response(client, &found, |it: &MemorySearchResponse| {
+                format_sources(&it.sources)
+            })
+        }
+        PatternsCommand::Learn { content: Some(content), tags, source, .. } => {
             let body = LearnPatternRequest {
                 content: text_or_stdin(content)?,
                 tags,
@@ -205,15 +260,107 @@ pub(super) async fn run(
             let pinned = client.post(&["patterns", &id, last], &json!({})).await?;
             output.print(&pinned, show::format_key_value_lines)
         }
-        PatternsCommand::Forget { id } => {
+        PatternsCommand::Forget { id: None, document } => {
+            let deleted =
+                client.delete(&["memory", "documents", &document.unwrap_or_default()]).await?;
+            output.print(&deleted, show::format_key_value_lines)
+        }
+        PatternsCommand::Forget { id: Some(id), .. } => {
             output.print(&client.delete(&["patterns", &id]).await?, show::format_key_value_lines)
         }
     }
 }
 
-/// Returns the content of a pattern, truncated to fit a table cell.
-fn preview(pattern: &PatternResponse) -> String {
-    let content = pattern.content.as_deref().unwrap_or_default();
+/// Adds each file as a document, and prints those that were added. Stops at the first failure.
+async fn add_documents(
+    files: &[PathBuf],
+    name: Option<String>,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let name_of = |file: &PathBuf| {
+        name.clone()
+            .unwrap_or_else(|| file.file_name().unwrap_or_default().to_string_lossy().into_owned())
+    };
+    let mut names = HashSet::new();
+    if let Some(twice) = files.iter().map(name_of).find(|it| !names.insert(it.clone())) {
+        let error =
+            format!("two files would both be named {twice}; add them one by one with --name");
+        return Err(CliError::Usage(error));
+    }
+    for file in files {
+        let data = Some(BASE64_STANDARD.encode(read_bytes(file)?));
+        let request =
+            AddDocumentRequest { name: name_of(file), text: None, data, stream: Some(true) };
+        let bar = ProgressBar::no_length().with_message(escape_line(&request.name));
+        bar.set_style(
+            ProgressStyle::with_template(PROGRESS_TEMPLATE)
+                .unwrap_or_else(|_| ProgressStyle::default_bar()),
+        );
+        let added = upload_document(&request, client, &bar).await;
+        bar.finish_and_clear();
+        if added.is_err() && files.len() > 1 {
+            writeln!(output.errors, "bizra: stopped at {}", escape_line(&request.name))?;
+        }
+        output.print_response(client, &added?, |it: &DocumentResponse| {
+            let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
+            let line = format!(
+                "added {}: {} {unit}, embedded with {}",
+                it.name, it.chunks, it.embedder.name
+            );
+            format!("{}\n", escape_line(&line))
+        })?;
+    }
+    Ok(0)
+}
+
+async fn upload_document(
+    request: &AddDocumentRequest,
+    client: &NodeClient,
+    bar: &ProgressBar,
+) -> Result<Value, CliError> {
+    let mut events = client
+        .post_for_event_stream(&["memory", "documents"], &json!(request), MODEL_TIMEOUT)
+        .await?;
+    while let Some(event) = events.next().await? {
+        let data: Value = serde_json::from_str(&event.data)
+            .map_err(|error| client.protocol_error(error.to_string()))?;
+        match event.name.as_str() {
+            "progress" => {
+                let DocumentProgressEvent { embedded, chunks } = client.parse(&data)?;
+                bar.set_length(chunks as u64);
+                bar.set_position(embedded as u64);
+            }
+            "done" => return Ok(data),
+            "error" => return Err(CliError::UploadFailed { body: data }),
+            _ => {}
+        }
+    }
+    Err(client.protocol_error("the stream ended before the document was stored".to_owned()))
+}
+
+fn format_documents(documents: &[DocumentResponse]) -> String {
+    let rows = documents
+        .iter()
+        .map(|it| show::row![it.name, it.chunks, it.bytes, it.added_at, it.embedder.name]);
+    show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows)
+}
+
+/// Formats the sources of an answer or a search as a table.
+pub(super) fn format_sources(sources: &[MemorySource]) -> String {
+    if sources.is_empty() {
+        return "no sources: nothing in your memory matches\n".to_owned();
+    }
+    let rows = sources.iter().map(|it| {
+        let text = it.text.split_whitespace().collect::<Vec<_>>().join(" ");
+        let origin = it.document.as_ref().unwrap_or(&it.pattern);
+        show::row![format!("[{}]", it.number), format!("{:.2}", it.score), origin, preview(&text)]
+    });
+    show::format_rows(&["SOURCE", "SCORE", "FROM", "TEXT"], rows)
+}
+
+/// Truncates a text to fit a table cell.
+fn preview(content: &str) -> String {
     let cut: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
     if cut.len() < content.len() { cut + "..." } else { cut }
 }
@@ -225,7 +372,13 @@ fn format_search_results(found: &PatternSearchResponse) -> String {
     }
     let rows = found.patterns.iter().map(|hit| {
         let it = &hit.pattern;
-        show::row![hit.similarity, it.confidence, it.id, it.tags, preview(it)]
+        show::row![
+            hit.similarity,
+            it.confidence,
+            it.id,
+            it.tags,
+            preview(it.content.as_deref().unwrap_or_default())
+        ]
     });
     show::format_rows(&["SIMILARITY", "CONFIDENCE", "ID", "TAGS", "CONTENT"], rows)
 }
@@ -233,7 +386,14 @@ fn format_search_results(found: &PatternSearchResponse) -> String {
 fn format_pattern_page(page: &PatternListResponse) -> String {
     let header = ["LEARNED", "CONFIDENCE", "EVIDENCE", "ID", "SOURCE", "CONTENT"];
     let rows = page.patterns.iter().map(|it| {
-        show::row![it.learned_at, it.confidence, it.evidence, it.id, it.source, preview(it)]
+        show::row![
+            it.learned_at,
+            it.confidence,
+            it.evidence,
+            it.id,
+            it.source,
+            preview(it.content.as_deref().unwrap_or_default())
+        ]
     });
     show::format_rows(&header, rows) + &show::next_page_hint(page.next.as_deref())
 }

@@ -2,7 +2,7 @@
 
 use bizra_api::preferences::{
     DeletePreferencesRequest, PreferenceSubjectPage, PreferencesOfSubject, PromptPreviewRequest,
-    PromptPreviewResponse, RecordPreferenceRequest,
+    PromptPreviewResponse, RecordPreferenceRequest, SetPreferenceRequest,
 };
 use bizra_domain::preference::PreferenceKind;
 use bizra_terminal::error::CliError;
@@ -16,6 +16,19 @@ use crate::show;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PreferencesCommand {
+    /// Set a preference directly; it applies to chats with memory, and to API keys with --preferences
+    Set {
+        /// Subject (user): the name of an API key, or owner
+        subject: String,
+        /// Preference type
+        #[arg(value_name = "TYPE", value_parser = preference_type_parser())]
+        kind: String,
+        /// New value; for types with a fixed vocabulary, an invalid value lists the allowed ones
+        value: String,
+        /// The name of a custom preference
+        #[arg(long)]
+        key: Option<String>,
+    },
     /// Record that a subject (user) chose a value for a preference; six consecutive observations activate the
     /// preference
     Observe {
@@ -77,6 +90,16 @@ pub(super) async fn run_preferences_command(
 ) -> Result<u8, CliError> {
     let client = target.client()?;
     match command {
+        PreferencesCommand::Set { subject, kind, value, key } => {
+            let body = SetPreferenceRequest {
+                subject: Some(subject),
+                r#type: kind,
+                key,
+                value: Some(value),
+            };
+            let known = client.post(&["preferences", "set"], &body).await?;
+            output.print_response(&client, &known, format_preference_table)
+        }
         PreferencesCommand::Observe { subject, kind, value, key } => {
             let body = RecordPreferenceRequest { subject, r#type: kind, key, value };
             let observed = client.post(&["preferences", "observe"], &body).await?;

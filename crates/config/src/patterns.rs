@@ -15,6 +15,8 @@ pub struct PatternsConfig {
     pub source_patterns_max: u64,
     /// Maximum total bytes of the patterns with the same source (origin label).
     pub source_bytes_max: u64,
+    /// Maximum number of document chunks per account. Chunks do not count against the other limits.
+    pub account_chunks_max: usize,
 }
 
 impl Default for PatternsConfig {
@@ -26,6 +28,7 @@ impl Default for PatternsConfig {
             bytes_max: 512 << 20,
             source_patterns_max: 50_000,
             source_bytes_max: 256 << 20,
+            account_chunks_max: 20_000,
         }
     }
 }

@@ -25,6 +25,13 @@ pub struct EmbedderId {
     pub dimension: usize,
 }
 
+impl EmbedderId {
+    /// Name of the model, without the `@` and digest that follow it.
+    pub fn model_name(&self) -> &str {
+        self.name.rsplit_once('@').map_or(&self.name, |(model, _)| model)
+    }
+}
+
 impl Display for EmbedderId {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.name, self.version, self.dimension)

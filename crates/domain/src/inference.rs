@@ -303,6 +303,9 @@ pub struct InferenceRequest {
     /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.
     #[serde(skip)]
     pub session_id: Option<String>,
+    /// Texts that were recalled from pattern memory and inserted into the messages. The envelope names them by hash.
+    #[serde(skip)]
+    pub source_texts: Vec<String>,
     /// Whether text is streamed to the caller, and so cannot be retracted. Set by the router.
     pub is_streamed: bool,
     /// The only backend that may serve the request, if set: a backend name, or the node id of a federation member.

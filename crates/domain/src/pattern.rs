@@ -6,11 +6,13 @@
 //! and changes are returned as rows to persist.
 
 pub mod confidence;
+pub mod document;
 mod error;
 pub mod feedback;
 pub mod index;
 mod quantise;
 pub mod record;
+pub mod sources;
 pub mod table;
 pub mod view;
 
@@ -25,6 +27,7 @@ use serde_json::json;
 use crate::embedding::EmbedderId;
 use crate::name::is_ascii_identifier;
 pub use crate::pattern::confidence::Confidence;
+use crate::pattern::document::DocumentId;
 pub use crate::pattern::error::PatternError;
 pub use crate::pattern::record::{Pattern, PatternConsensusAcceptance, PerSignerFeedbackSummary};
 
@@ -217,6 +220,7 @@ pub struct PatternDraft {
     tags: PatternTags,
     source: PatternSubmitterName,
     embedding: Option<PatternEmbedding>,
+    document: Option<Arc<DocumentId>>,
 }
 
 impl PatternDraft {
@@ -236,7 +240,7 @@ impl PatternDraft {
         if !(1..=CONTENT_BYTES_MAX).contains(&found) {
             return Err(PatternError::Content { found });
         }
-        Ok(Self { content: content.into(), tags, source, embedding: position })
+        Ok(Self { content: content.into(), tags, source, embedding: position, document: None })
     }
 
     /// Normalized text of the pattern.
@@ -264,14 +268,18 @@ impl PatternDraft {
         &self,
         embedder: &EmbedderId,
     ) -> Result<(PatternId, PatternSubmissionId), PatternError> {
-        let said = json::to_canonical_bytes(&json!({
+        let mut fields = json!({
             "type": TYPE,
             "content": &*self.content,
             "tags": self.tags.iter().collect::<Vec<_>>(),
             "embedder": { "name": embedder.name, "version": embedder.version,
                 "dimension": embedder.dimension },
-        }))?;
-        let id = PatternId(truncated_digest(&said));
+        });
+        if let Some(document) = &self.document {
+            // Equal texts of two documents or accounts must not merge.
+            fields["document"] = json!([document.account, document.name]);
+        }
+        let id = PatternId(truncated_digest(&json::to_canonical_bytes(&fields)?));
         let observed = [&id.0[..], self.source.as_str().as_bytes()].concat();
         Ok((id, PatternSubmissionId(truncated_digest(&observed))))
     }

@@ -6,6 +6,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
+use crate::ledger::OWNER;
 use crate::name::is_ascii_identifier;
 
 pub mod choice;
@@ -47,6 +48,16 @@ impl PreferenceSubjectId {
         let is_name = is_ascii_identifier(name, b"._-", SUBJECT_CHARS_MAX)
             && name.starts_with(|first: char| first.is_ascii_alphanumeric());
         if is_name { Ok(Self(name.to_owned())) } else { Err(InvalidSubjectId) }
+    }
+
+    /// Returns the subject of the API key with this name, or `owner` for a client without a key.
+    ///
+    /// The subject is the key's name. If that is `owner` or not a valid subject, it gets the prefix `key.`, which no key
+    /// name can have.
+    pub fn of_key(name: Option<&str>) -> Self {
+        let Some(name) = name else { return Self(OWNER.to_owned()) };
+        let prefixed = || Self(format!("key.{name}").chars().take(SUBJECT_CHARS_MAX).collect());
+        Self::parse(name).ok().filter(|_| name != OWNER).unwrap_or_else(prefixed)
     }
 
     /// The user id as a string.

@@ -100,6 +100,9 @@ pub struct AnswerPayload {
     /// Requests that were sent outside the owner's network.
     #[serde(skip_serializing_if = "is_default")]
     pub egress: Vec<EgressRecord>,
+    /// For each source that was recalled from memory into the prompt, the hex SHA-256 of the salt followed by its text.
+    #[serde(skip_serializing_if = "is_default")]
+    pub source_hashes: Vec<String>,
     /// Position of the answer in a conversation that the client named.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationChainLink>,

@@ -185,12 +185,12 @@ impl Store {
         self.read(read_pattern_table_revision)
     }
 
-    /// Looks up a pattern and its text. Blocks on disk I/O.
+    /// Looks up a pattern and its text; `None` for a chunk of a document. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`], also if the stored data is corrupt.
     pub fn find_pattern(&self, id: PatternId) -> Result<Option<PatternWithContent>, StoreError> {
-        self.read(|begun| read_patterns(begun, [Ok(id)]))?.map(|found| found.into_iter().next())
+        self.read(|begun| read_patterns(begun, [Ok(id)], 1))?.map(|found| found.into_iter().next())
     }
 
     /// Returns the texts of `ids` in order, with `None` for missing patterns. Blocks on disk I/O.
@@ -221,7 +221,7 @@ impl Store {
             };
             let end = match page.after {
                 None => u64::MAX,
-                Some(after) => match read_patterns(begun, [Ok(after)])? {
+                Some(after) => match read_patterns(begun, [Ok(after)], 1)? {
                     Ok(found) => match found.first() {
                         Some(found) => found.pattern.number,
                         None => return Ok(Ok(Vec::new())),
@@ -229,8 +229,8 @@ impl Store {
                     Err(error) => return Ok(Err(error)),
                 },
             };
-            let newest = order.range(..end)?.rev().take(page.limit);
-            read_patterns(begun, newest.map(|entry| Ok(PatternId(*entry?.1.value()))))
+            let newest = order.range(..end)?.rev();
+            read_patterns(begun, newest.map(|entry| Ok(PatternId(*entry?.1.value()))), page.limit)
         })?
     }
 }
@@ -249,10 +249,11 @@ fn decode_pattern(bytes: &[u8]) -> Result<Pattern, StoreError> {
 
 type ReadPatternsResult = Result<Result<Vec<PatternWithContent>, StoreError>, redb::Error>;
 
-/// Reads the given patterns, skipping missing ones.
+/// Reads the first `limit` of the given patterns, skipping missing ones and the private chunks of documents.
 fn read_patterns(
     transaction: &ReadTransaction,
     ids: impl IntoIterator<Item = Result<PatternId, StorageError>>,
+    limit: usize,
 ) -> ReadPatternsResult {
     let Some(patterns) = missing_table_as_none(transaction.open_table(PATTERNS))? else {
         return Ok(Ok(Vec::new()));
@@ -260,9 +261,13 @@ fn read_patterns(
     let texts = transaction.open_table(TEXTS)?;
     let mut found = Vec::new();
     for id in ids {
+        if found.len() == limit {
+            break;
+        }
         let id = id?;
         let (Some(kept), Some(text)) = (patterns.get(&id.0)?, texts.get(&id.0)?) else { continue };
         match decode_pattern(kept.value()) {
+            Ok(pattern) if pattern.document.is_some() => {}
             Ok(pattern) => found.push(PatternWithContent {
                 pattern: Arc::new(pattern),
                 content: text.value().to_owned(),

@@ -21,6 +21,8 @@ pub(super) struct QueuedPreferenceChoice {
     choice: ValidatedPreference,
     at_ms: i64,
     bounds: PreferenceLimits,
+    /// Whether the value was set directly rather than observed.
+    is_set: bool,
 }
 
 /// Outcome of a preference update.
@@ -47,13 +49,42 @@ impl Store {
         at_ms: i64,
         limits: PreferenceLimits,
     ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
-        let op = WriteOp::ObservePreference(Box::new(QueuedPreferenceChoice {
+        self.write_choice(QueuedPreferenceChoice {
             subject,
             choice,
             at_ms,
             bounds: limits,
-        }));
-        match self.submit_write_and_wait(op).await? {
+            is_set: false,
+        })
+        .await
+    }
+
+    /// Makes a value a subject's active preference. Returns once the write is durable.
+    ///
+    /// # Errors
+    /// As [`Store::observe_preference`].
+    pub async fn set_preference(
+        &self,
+        subject: PreferenceSubjectId,
+        choice: ValidatedPreference,
+        at_ms: i64,
+        limits: PreferenceLimits,
+    ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
+        self.write_choice(QueuedPreferenceChoice {
+            subject,
+            choice,
+            at_ms,
+            bounds: limits,
+            is_set: true,
+        })
+        .await
+    }
+
+    async fn write_choice(
+        &self,
+        choice: QueuedPreferenceChoice,
+    ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
+        match self.submit_write_and_wait(WriteOp::ObservePreference(Box::new(choice))).await? {
             WriteOpResult::Preference(PreferenceWriteOutcome::Observed(observed)) => {
                 Ok(Ok(*observed))
             }
@@ -170,7 +201,7 @@ impl<'t> PreferenceTable<'t> {
         &mut self,
         observation: &QueuedPreferenceChoice,
     ) -> Result<PreferenceWriteOutcome, redb::Error> {
-        let QueuedPreferenceChoice { subject, choice, at_ms, bounds } = observation;
+        let QueuedPreferenceChoice { subject, choice, at_ms, bounds, is_set } = observation;
         let known = self.get(subject)?;
         if known.is_none() && self.table.len()? >= bounds.subjects_max {
             return Ok(PreferenceWriteOutcome::Full(PreferenceLimitError::Subjects {
@@ -185,7 +216,9 @@ impl<'t> PreferenceTable<'t> {
             Ok(profile) => profile,
             Err(error) => return Ok(PreferenceWriteOutcome::Damaged(error.to_string())),
         };
-        match profile.record_choice(choice, *at_ms, bounds.notes_max) {
+        let update =
+            if *is_set { PreferenceProfile::set_choice } else { PreferenceProfile::record_choice };
+        match update(&mut profile, choice, *at_ms, bounds.notes_max) {
             Err(full) => Ok(PreferenceWriteOutcome::Full(full)),
             Ok(observed) => self.store_or_delete_profile(
                 subject,

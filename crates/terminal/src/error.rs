@@ -62,6 +62,12 @@ pub enum CliError {
         /// Error body sent by the node.
         body: Value,
     },
+    /// An upload ended with an error event.
+    #[error("{}", error_body_message(body))]
+    UploadFailed {
+        /// Error body sent by the node.
+        body: Value,
+    },
     /// The server's response is not a valid response of the node's API.
     #[error("unexpected response from {url}: {reason}")]
     UnexpectedResponse {
@@ -134,7 +140,9 @@ impl CliError {
             | Self::File(_) => 1,
             Self::Refused { .. } | Self::UnexpectedResponse { .. } | Self::Output(_) => 1,
             Self::NoToken(_) | Self::Token(_) => 1,
-            Self::Untrusted { .. } | Self::StreamInterrupted { .. } => 1,
+            Self::Untrusted { .. } | Self::StreamInterrupted { .. } | Self::UploadFailed { .. } => {
+                1
+            }
             Self::Models(_) | Self::Store(_) => 1,
         }
     }
@@ -142,9 +150,9 @@ impl CliError {
     /// Returns the machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
-            Self::Refused { body, .. } | Self::StreamInterrupted { body } => {
-                body["code"].as_str().unwrap_or("REFUSED")
-            }
+            Self::Refused { body, .. }
+            | Self::StreamInterrupted { body }
+            | Self::UploadFailed { body } => body["code"].as_str().unwrap_or("REFUSED"),
             Self::Models(_) => "MODELS_FAILED",
             Self::Store(_) => "STORE",
             Self::Unreachable { .. } | Self::NotRunning(_) => "NO_NODE",
@@ -168,7 +176,9 @@ impl CliError {
     /// Returns the error as JSON: the node's own error body, or an object with `error` and `code`.
     pub fn to_json(&self) -> Value {
         match self {
-            Self::Refused { body, .. } | Self::StreamInterrupted { body } => body.clone(),
+            Self::Refused { body, .. }
+            | Self::StreamInterrupted { body }
+            | Self::UploadFailed { body } => body.clone(),
             error => json!({ "error": error.to_string(), "code": error.code() }),
         }
     }

@@ -124,6 +124,11 @@ impl AnswerEnvelopeInputs<'_> {
             model: generated.model.clone(),
             served_model: generated.served_model.clone(),
             egress: self.egress.iter().map(salted).collect(),
+            source_hashes: request
+                .source_texts
+                .iter()
+                .filter_map(|it| Some(request.salt?.hash(it)))
+                .collect(),
             ..request.to_answer_payload()
         };
         payload.parameters.model.take_if(|name| *name == payload.model);

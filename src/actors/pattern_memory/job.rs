@@ -1,6 +1,9 @@
 //! Write jobs for pattern memory, and their replies once they are durable.
 
+use std::sync::Arc;
+
 use bizra_domain::federation::ProposalId;
+use bizra_domain::pattern::document::{DocumentId, DocumentSummary};
 use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::table::{PatternInsertReport, PatternSubmitOutcome, PatternTable};
 use bizra_domain::pattern::{PatternConsensusAcceptance, PatternDraft, PatternError, PatternId};
@@ -25,6 +28,19 @@ pub(super) enum PatternWriteJob {
         change: PatternChange,
         reply: Reply<Result<PatternChangeResult, PatternMemoryError>>,
     },
+    /// Stores the embedded chunks of a document, if its account then has at most `chunks_max`.
+    ReplaceDocument {
+        document: Arc<DocumentId>,
+        chunks: Vec<PatternDraft>,
+        chunks_max: usize,
+        reply: Reply<Result<DocumentSummary, PatternMemoryError>>,
+    },
+    /// Deletes an account's document of this name, or all its documents.
+    ForgetDocuments {
+        account: String,
+        name: Option<String>,
+        reply: Reply<Result<usize, PatternMemoryError>>,
+    },
     /// Records how often searches returned each pattern, as (pattern id, hits, time of the last hit in Unix milliseconds).
     RecordUses(Vec<(PatternId, u64, i64)>),
 }
@@ -47,6 +63,8 @@ pub(super) enum PatternChange {
 pub(super) enum PatternJobOutcome {
     Learned(PatternLearnResults),
     Changed(Result<PatternChangeResult, PatternError>),
+    DocumentStored(Result<DocumentSummary, PatternError>),
+    ChunksForgotten(usize),
     Noted,
 }
 
@@ -54,14 +72,16 @@ impl PatternWriteJob {
     /// Returns the number of texts that this write job is to store as patterns.
     pub(super) fn insert_text_count(&self) -> usize {
         match self {
-            Self::Learn { lessons, .. } => lessons.len(),
-            Self::Change { .. } | Self::RecordUses(_) => 0,
+            Self::Learn { lessons, .. } | Self::ReplaceDocument { chunks: lessons, .. } => {
+                lessons.len()
+            }
+            Self::Change { .. } | Self::ForgetDocuments { .. } | Self::RecordUses(_) => 0,
         }
     }
 
     /// Whether this write job can increase the size of the database.
     pub(super) fn grows_store(&self) -> bool {
-        matches!(self, Self::Learn { .. })
+        matches!(self, Self::Learn { .. } | Self::ReplaceDocument { .. })
     }
 
     /// Applies the job to the in-memory pattern table.
@@ -70,6 +90,21 @@ impl PatternWriteJob {
             Self::Learn { lessons, .. } => {
                 let learn = |lesson| table.insert_or_merge(lesson, now_ms);
                 PatternJobOutcome::Learned(lessons.iter().map(learn).collect())
+            }
+            Self::ReplaceDocument { document, chunks, chunks_max, .. } => {
+                PatternJobOutcome::DocumentStored(table.replace_document(
+                    document,
+                    chunks,
+                    *chunks_max,
+                    now_ms,
+                ))
+            }
+            Self::ForgetDocuments { account, name, .. } => {
+                PatternJobOutcome::ChunksForgotten(table.forget_documents(account, name.as_deref()))
+            }
+            // A chunk is private, even from a caller who knows its id.
+            Self::Change { id, .. } if table.pattern(*id).is_ok_and(|it| it.document.is_some()) => {
+                PatternJobOutcome::Changed(Err(PatternError::Unknown(*id)))
             }
             Self::Change { id, change, .. } => {
                 let counted = |pattern| PatternChangeResult { pattern, is_counted: true };
@@ -116,7 +151,14 @@ impl PatternWriteJob {
                 publish_change_outcome(&change, &changed, meter, events);
                 reply.send(changed.map_err(PatternMemoryError::from));
             }
-            (Self::Learn { .. } | Self::Change { .. } | Self::RecordUses(_), _) => {}
+            // Documents publish no events, which other users could subscribe to.
+            (Self::ReplaceDocument { reply, .. }, PatternJobOutcome::DocumentStored(stored)) => {
+                reply.send(stored.map_err(PatternMemoryError::from));
+            }
+            (Self::ForgetDocuments { reply, .. }, PatternJobOutcome::ChunksForgotten(chunks)) => {
+                reply.send(Ok(chunks))
+            }
+            _ => {}
         }
     }
 
@@ -133,6 +175,8 @@ impl PatternWriteJob {
                 }
                 reply.send(Err(error));
             }
+            Self::ReplaceDocument { reply, .. } => reply.send(Err(error)),
+            Self::ForgetDocuments { reply, .. } => reply.send(Err(error)),
             // Recall counts are estimates, so losing some is acceptable.
             Self::RecordUses(_) => {}
         }

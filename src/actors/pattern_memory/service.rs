@@ -6,13 +6,16 @@
 //! of the last durable state and never wait for a write. If the store rejects a change, the ledger is rolled back; if
 //! the on-disk state is unknown, the ledger is discarded and reloaded.
 
+mod documents;
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::ArcSwap;
-use bizra_domain::embedding::{Embed, EmbedError};
+use bizra_domain::embedding::{Embed, EmbedError, ngram, validate_text_to_embed};
 use bizra_domain::federation::ProposalId;
+use bizra_domain::pattern::sources::SourceHistory;
 use bizra_domain::pattern::table::PatternTable;
 use bizra_domain::pattern::view::{
     PatternMemoryStats, PatternTableSnapshot, QueryTextOrEmbedding, RecallQuery,
@@ -22,10 +25,12 @@ use bizra_domain::pattern::{
     PatternWithContent,
 };
 use bizra_store::{PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
+pub use documents::DocumentDeps;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::encoders::{InstalledEncoder, InstalledEncoders};
 use super::job::{PatternJobOutcome, PatternWriteJob, apply_jobs_to_table};
 use crate::actor::{output_or_panic, run_blocking};
 use crate::messages::event::EventBus;
@@ -44,8 +49,10 @@ const JOBS_MAX: usize = BATCH_MAX;
 pub struct PatternServiceDeps {
     /// Persists the patterns.
     pub store: Arc<Store>,
-    /// Embeds texts that come without an embedding.
+    /// Embeds texts that come without an embedding. An installed embedding model takes the place of the n-gram embedder.
     pub embedder: Arc<dyn Embed>,
+    /// Models and limits for documents.
+    pub documents: DocumentDeps,
     /// Capacity limits for stored patterns.
     pub bounds: PatternLimits,
     /// Maximum number of concurrent pattern searches and embedding computations.
@@ -69,7 +76,10 @@ pub struct PatternService {
     ledger_state: AsyncMutex<PatternWriterState>,
     view: ArcSwap<PatternTableSnapshot>,
     uses: Mutex<HashMap<PatternId, (u64, i64)>>,
+    source_history: Mutex<SourceHistory>,
     computing: Arc<Semaphore>,
+    /// One permit for embedding a batch of chunks, so that a search waits for one batch however many uploads there are.
+    uploading: Semaphore,
 }
 
 /// In-memory pattern table and write queue position, which only one writer may access at a time.
@@ -93,7 +103,9 @@ impl PatternService {
             ledger_state: AsyncMutex::default(),
             view,
             uses: Mutex::default(),
+            source_history: Mutex::default(),
             computing,
+            uploading: Semaphore::new(1),
         }
     }
 
@@ -146,6 +158,22 @@ impl PatternService {
         if drafts.iter().all(|lesson| lesson.embedding().is_some()) {
             return Ok(drafts);
         }
+        if self.parts.embedder.id().name == ngram::NAME
+            && let Some(model) = self.choose_embedder(&self.installed_encoders().await?)
+        {
+            let missing = drafts.iter().filter(|it| it.embedding().is_none());
+            let texts = missing.map(|it| it.content().to_string()).collect();
+            let mut embeddings = model.embed_truncated(texts).await?.into_iter();
+            let place = |draft: PatternDraft| match draft
+                .embedding()
+                .is_none()
+                .then(|| embeddings.next())
+            {
+                Some(Some(embedding)) => draft.with_embedding(embedding),
+                _ => draft,
+            };
+            return Ok(drafts.into_iter().map(place).collect());
+        }
         let embedder = Arc::clone(&self.parts.embedder);
         self.run_blocking_limited(move || {
             let place = |lesson: PatternDraft| match lesson.embedding() {
@@ -160,25 +188,92 @@ impl PatternService {
         .await
     }
 
+    async fn installed_encoders(&self) -> Result<InstalledEncoders, PatternMemoryError> {
+        InstalledEncoders::list(self.parts.documents.edge.as_ref()).await
+    }
+
+    /// Chooses the installed model for new texts: the configured one, or else one that is in use, so that pulling a second
+    /// model does not split the memory.
+    fn choose_embedder<'e>(&self, encoders: &'e InstalledEncoders) -> Option<&'e InstalledEncoder> {
+        let view = self.view.load();
+        let in_use =
+            view.indexes.iter().filter(|(_, index)| !index.is_empty()).map(|(id, _)| &**id);
+        encoders.choose_embedder([self.parts.embedder.id()].into_iter().chain(in_use))
+    }
+
     /// Finds the patterns most similar to the query. Sees only writes that have been persisted.
     pub(super) async fn recall(
         self: &Arc<Self>,
         query: RecallQuery,
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
-        let service = Arc::clone(self);
-        self.run_blocking_limited(move || service.recall_blocking(&query)).await
+        let (began, service) = (Instant::now(), Arc::clone(self));
+        let positions = match &query.near {
+            QueryTextOrEmbedding::Text(text) => self.embed_query(text, &query).await?,
+            QueryTextOrEmbedding::Embedding(position) => vec![position.clone()],
+        };
+        let recalled =
+            self.run_blocking_limited(move || service.recall_blocking(&query, &positions)).await?;
+        self.parts.meter.record_search_duration(began.elapsed());
+        Ok(recalled)
+    }
+
+    /// Embeds a query once per embedder of the patterns that it may match. Patterns whose embedder this node does not have
+    /// are not searched, as clients may supply their own; for a document that is an error.
+    async fn embed_query(
+        &self,
+        text: &Arc<str>,
+        query: &RecallQuery,
+    ) -> Result<Vec<PatternEmbedding>, PatternMemoryError> {
+        let (view, embedder) = (self.view.load_full(), Arc::clone(&self.parts.embedder));
+        let (own_text, query) = (Arc::clone(text), query.clone());
+        let with_own_embedder = move || {
+            validate_text_to_embed(&own_text)
+                .map_err(|error| PatternMemoryError::Embedding(error.to_string()))?;
+            let (own, others): (Vec<_>, Vec<_>) = view
+                .one_pattern_per_embedder(&query)
+                .into_iter()
+                .partition(|it| *it.embedder == *embedder.id());
+            let positions = own.iter().map(|_| embed_text(&*embedder, &own_text));
+            Ok((positions.collect::<Result<Vec<_>, _>>()?, others))
+        };
+        let (mut positions, others) = self.run_blocking_limited(with_own_embedder).await?;
+        if others.is_empty() {
+            return Ok(positions);
+        }
+        let encoders = self.installed_encoders().await?;
+        for pattern in others {
+            let embedded = match encoders.find_embedder(&pattern.embedder) {
+                Some(model) => model.embed_truncated(vec![text.to_string()]).await?.pop(),
+                None => None,
+            };
+            match (embedded.filter(|it| *it.embedder() == pattern.embedder), &pattern.document) {
+                (Some(position), _) => positions.push(position),
+                (None, Some(document)) => {
+                    let (document, model) =
+                        (document.name.clone(), pattern.embedder.model_name().to_owned());
+                    return Err(PatternMemoryError::EmbeddingModelChanged { document, model });
+                }
+                (None, None) => {}
+            }
+        }
+        Ok(positions)
     }
 
     fn recall_blocking(
         &self,
         query: &RecallQuery,
+        positions: &[PatternEmbedding],
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
-        let began = Instant::now();
-        let position = match &query.near {
-            QueryTextOrEmbedding::Text(text) => embed_text(&*self.parts.embedder, text)?,
-            QueryTextOrEmbedding::Embedding(position) => position.clone(),
-        };
-        let hits = self.view.load_full().find_nearest_patterns(query, &position);
+        let view = self.view.load_full();
+        let ranked = positions
+            .iter()
+            .flat_map(|it| view.find_nearest_patterns(query, it).into_iter().enumerate());
+        let mut ranked: Vec<_> = ranked.collect();
+        // Similarities of different embedders are on different scales, so their results are merged by rank.
+        ranked.sort_by(|(rank, (hit, _)), (other_rank, (other, _))| {
+            rank.cmp(other_rank).then(other.similarity.total_cmp(&hit.similarity))
+        });
+        let hits: Vec<_> = ranked.into_iter().take(query.limit).map(|(_, hit)| hit).collect();
         let ids: Vec<PatternId> = hits.iter().map(|(hit, _)| hit.pattern.id).collect();
         let texts = self.parts.store.pattern_texts(&ids).map_err(map_store_error)?;
         let recalled: Vec<PatternMatch> = hits
@@ -192,14 +287,15 @@ impl PatternService {
             .collect();
         let now_ms = (self.parts.now_ms)();
         let mut uses = lock_ignoring_poison(&self.uses);
-        for PatternMatch { pattern, .. } in &recalled {
+        // Uses only decide eviction, to which documents are not subject.
+        for PatternMatch { pattern, .. } in
+            recalled.iter().filter(|it| it.pattern.document.is_none())
+        {
             if uses.len() < USES_MAX || uses.contains_key(&pattern.id) {
                 let (times, at_ms) = uses.entry(pattern.id).or_default();
                 (*times, *at_ms) = (*times + 1, now_ms);
             }
         }
-        drop(uses);
-        self.parts.meter.record_search_duration(began.elapsed());
         Ok(recalled)
     }
 

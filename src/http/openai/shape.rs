@@ -2,6 +2,7 @@
 
 use bizra_api::envelope::Envelope;
 use bizra_api::inference::{GateScores, GeneratedAnswer};
+use bizra_api::memory::AppliedMemory;
 use bizra_api::preferences::AppliedPreferences;
 use bizra_api::schema::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
 use bizra_domain::inference::logprobs::TokenLogprobs;
@@ -229,6 +230,9 @@ pub(in crate::http) struct BizraResponseMetadata {
     /// Preferences added to the system prompt, if requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     preferences: Option<AppliedPreferences>,
+    /// Sources that were recalled into the prompt, if `memory` was on.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    memory: Option<AppliedMemory>,
     /// Request content that was replaced or omitted before it reached the model; absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -319,6 +323,7 @@ impl From<AnswerWithRequestChanges> for CompletionResponseFields {
                 tokens_per_second: answer.tokens_per_second,
                 tokens_estimated: answer.tokens_estimated,
                 preferences: answer.preferences,
+                memory: answer.memory,
                 substitutions: substitutions.0,
                 scores: answer.scores,
                 salt: answer.salt,

@@ -7,7 +7,20 @@ use serde_json::{Value, json};
 
 /// Returns the JSON Schema of one server-sent event (`token`, `done` or `error`) of `/api/v1/inference/generate`.
 pub(in crate::http) fn generation_event_schema() -> Value {
-    let events = [("token", "Token"), ("done", "Generated"), ("error", "ApiError")];
+    named_event_schema([("token", "Token"), ("done", "Generated"), ("error", "ApiError")])
+}
+
+/// Returns the JSON Schema of one server-sent event (`progress`, `done` or `error`) of a document upload.
+pub(in crate::http) fn document_event_schema() -> Value {
+    named_event_schema([
+        ("progress", "DocumentProgressEvent"),
+        ("done", "DocumentResponse"),
+        ("error", "ApiError"),
+    ])
+}
+
+/// Returns the schema of an event that is one of `events`, given as (event name, name of its data's schema).
+fn named_event_schema(events: [(&str, &str); 3]) -> Value {
     let events = events.map(|(name, schema)| {
         let mut event = sse_event_schema(schema);
         event["required"] = json!(["event", "data"]);

@@ -23,6 +23,8 @@ pub(super) fn to_api_error(error: &PatternError, json_path: &str) -> ApiError {
         | PatternError::Similarity
         | PatternError::FeedbackNumber
         | PatternError::TooLarge { .. }
+        | PatternError::DocumentName
+        | PatternError::DocumentSize { .. }
         | PatternError::Json(_) => ApiError::bad_request(code, text),
         PatternError::Signature => ApiError::forbidden(code, text),
         PatternError::Embedders { .. } | PatternError::Stale { .. } => {
@@ -31,6 +33,7 @@ pub(super) fn to_api_error(error: &PatternError, json_path: &str) -> ApiError {
         // These errors do not refer to a request field.
         PatternError::Unknown(_) => return ApiError::new(StatusCode::NOT_FOUND, code, text),
         PatternError::Full { .. }
+        | PatternError::DocumentsFull { .. }
         | PatternError::Signers { .. }
         | PatternError::NoCandidate { .. } => {
             return ApiError::new(StatusCode::CONFLICT, code, text);
@@ -57,6 +60,12 @@ impl From<PatternMemoryError> for ApiError {
             PatternMemoryError::Consensus(error) => error.into(),
             PatternMemoryError::Embedding(_) => {
                 Self::bad_request("TEXT_NOT_EMBEDDED", error.to_string())
+            }
+            PatternMemoryError::NoEmbeddingModel => {
+                Self::new(StatusCode::CONFLICT, "NO_EMBEDDING_MODEL", error.to_string())
+            }
+            PatternMemoryError::EmbeddingModelChanged { .. } => {
+                Self::new(StatusCode::CONFLICT, "EMBEDDING_MODEL_CHANGED", error.to_string())
             }
             PatternMemoryError::DiskFull(reason) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", reason)

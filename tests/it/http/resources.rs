@@ -74,6 +74,7 @@ pub(crate) async fn node() -> Node {
         service: Arc::new(PatternService::new(PatternServiceDeps {
             store: store.clone(),
             embedder: Arc::new(NgramEmbedder::default()),
+            documents: Default::default(),
             bounds: bizra_domain::pattern::PatternLimits::default(),
             computing_max: 2,
             now_ms: bizra_os::clock::now_ms,

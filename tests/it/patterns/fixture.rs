@@ -93,6 +93,7 @@ pub(crate) async fn pattern_fixture(floor: PatternSetup) -> PatternFixture {
     let service = Arc::new(PatternService::new(PatternServiceDeps {
         store: Arc::clone(&store),
         embedder: Arc::new(NgramEmbedder::default()),
+        documents: Default::default(),
         bounds,
         computing_max: 2,
         now_ms,

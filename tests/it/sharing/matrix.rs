@@ -30,12 +30,17 @@ const FOR_KEYS: &[&str] = &[
     "/key",
     "/key/envelopes",
     "/key/usage",
+    "/memory/documents",
+    "/memory/documents/{name}",
+    "/memory/search",
     "/pci/envelope/verify",
     "/pci/envelope/{id}",
     "/pci/envelope/{id}/attestation",
     "/pci/envelope/{id}/bundle",
     "/pci/envelope/{id}/conversation",
     "/pci/envelope/{id}/proof",
+    "/preferences/own",
+    "/preferences/set",
     "/ws",
 ];
 

@@ -181,6 +181,10 @@ impl ChatMessage {
         &self.text
     }
 
+    pub(crate) fn text_mut(&mut self) -> &mut String {
+        &mut self.text
+    }
+
     /// Reasoning of an assistant turn, as the client sent it back; otherwise empty.
     pub fn reasoning(&self) -> &str {
         &self.reasoning

@@ -87,7 +87,7 @@ pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
 /// Estimates the tokens of a text, within 10 % of common tokenizers for English, code and JSON.
 ///
 /// Words take a token or two, digits and punctuation more, and a single space merges with the next word.
-pub(super) fn estimate_text_tokens(text: &str) -> usize {
+pub(crate) fn estimate_text_tokens(text: &str) -> usize {
     /// Character class of each byte, and the bytes per token in a run of that class.
     static CLASSES: LazyLock<[(u8, u32); 256]> = LazyLock::new(|| {
         std::array::from_fn(|byte| match byte as u8 {

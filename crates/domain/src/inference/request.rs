@@ -94,6 +94,9 @@ pub struct RawInferenceRequest {
     pub may_omit_images: bool,
     /// Whether the request must not be sent to an external backend.
     pub never_external: bool,
+    /// Whether to answer from the client's documents and preferences; `None` leaves it to the API key.
+    #[serde(skip)]
+    pub memory: Option<bool>,
     /// Options for a backend with Anthropic's API.
     #[serde(skip)]
     pub anthropic: Option<Box<AnthropicRequestOptions>>,
@@ -438,6 +441,7 @@ impl RawInferenceRequest {
             cache_salt: None,
             salt: None,
             session_id: None,
+            source_texts: Vec::new(),
             is_streamed: false,
             backend: None,
             system,
@@ -492,6 +496,7 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             images: request.images.clone(),
             may_omit_images: false,
             never_external: request.never_external,
+            memory: None,
             anthropic: None,
             system: request.system.clone(),
             history: request.history.clone(),

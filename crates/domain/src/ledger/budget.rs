@@ -13,6 +13,7 @@ use super::{
     ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER, StoredApiKey,
     client_storage_id, member_account_name, utc_days_since_epoch,
 };
+use crate::pattern::document::MemoryAccount;
 use crate::rate::ClientIdentity;
 
 const MINUTE_US: i64 = 60_000_000;
@@ -228,6 +229,24 @@ impl ApiKeyRegistry {
                 .account_of(client)
                 .is_some_and(|it| Some(&*client_storage_id(client, &it)) == owner),
         }
+    }
+
+    /// Returns the account whose documents `client` reads and writes; `None` for a revoked API key. Documents belong to the
+    /// same clients as envelopes do.
+    pub fn memory_account(&self, client: ClientIdentity) -> Option<MemoryAccount> {
+        let id = match self.may_read_envelope(client, Some(OWNER)) {
+            true => OWNER.to_owned(),
+            false => client_storage_id(client, &self.account_of(client)?),
+        };
+        Some(MemoryAccount { id, reads_patterns: !client.is_api_key_or_member() })
+    }
+
+    /// Whether `id`, made by [`client_storage_id`], belongs to an API key that no longer exists.
+    pub fn is_id_of_revoked_key(&self, id: &str) -> bool {
+        let Some((account, _)) = id.split_once('#') else { return false };
+        let id_of =
+            |key: &StoredApiKey| client_storage_id(client_id_from_key_digest(&key.digest), account);
+        self.keys.get(account).is_none_or(|key| id_of(key) != id)
     }
 
     /// Tokens that an account has spent today and has currently reserved, in that order.

@@ -49,6 +49,12 @@ pub struct ApiKeyLimits {
     /// Whether the key's requests must never go to an external backend, such as a cloud provider; they fail instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_external: bool,
+    /// Whether chat requests are answered from the key's documents and preferences, unless they set `memory` to false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub memory: bool,
+    /// Whether the key's preferences are added to the system prompt of every chat request.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub preferences: bool,
     /// Peer id of a federation member. If set, the limits apply to that member's prompts and the key cannot
     /// authenticate.
     pub member: Option<String>,

@@ -4,7 +4,7 @@ use bizra_proof::json::JsonError;
 
 use crate::pattern::{
     CONTENT_BYTES_MAX, Confidence, DIMENSIONS_MAX, EMBEDDER_CHARS_MAX, PatternId, RECALL_MAX,
-    SOURCE_CHARS_MAX, TAG_CHARS_MAX, TAGS_MAX, record,
+    SOURCE_CHARS_MAX, TAG_CHARS_MAX, TAGS_MAX, document, record,
 };
 
 /// Error from learning, recalling or updating a pattern.
@@ -133,6 +133,31 @@ pub enum PatternError {
         /// Maximum number of proposed patterns that may await a consensus decision.
         max: usize,
     },
+    /// The name of a document is invalid.
+    #[error(
+        "a document name must have 1 to {} characters and no control characters, and must not be . or ..",
+        document::NAME_CHARS_MAX
+    )]
+    DocumentName,
+    /// The text of a document is blank or too long.
+    #[error("the document has {found} bytes of text; expected 1 to {}", document::TEXT_BYTES_MAX)]
+    DocumentSize {
+        /// Actual size, in bytes.
+        found: usize,
+    },
+    /// A document does not fit its account's quota.
+    #[error(
+        "the document has {chunks} chunks, and this account has room for {free} of its {max}; delete a document, or \
+         raise patterns.account_chunks_max"
+    )]
+    DocumentsFull {
+        /// Number of chunks of the document.
+        chunks: usize,
+        /// Number of chunks that the account may still add.
+        free: usize,
+        /// Maximum number of chunks per account.
+        max: usize,
+    },
     /// The pattern cannot be serialized as canonical JSON (RFC 8785).
     #[error("pattern cannot be serialized as canonical JSON: {0}")]
     Json(#[from] JsonError),
@@ -151,7 +176,10 @@ impl PatternError {
             Self::Similarity => Some("min_similarity"),
             Self::Signature => Some("signed.signature"),
             Self::FeedbackNumber | Self::Stale { .. } => Some("signed.number"),
+            Self::DocumentName => Some("name"),
             Self::TextOrEmbedding
+            | Self::DocumentSize { .. }
+            | Self::DocumentsFull { .. }
             | Self::Unknown(_)
             | Self::Full { .. }
             | Self::TooLarge { .. }
@@ -173,6 +201,8 @@ impl PatternError {
             Self::TextOrEmbedding => "TEXT_OR_EMBEDDING",
             Self::Limit | Self::Similarity | Self::FeedbackNumber => "OUT_OF_RANGE",
             Self::TooLarge { .. } => "PATTERN_TOO_LARGE",
+            Self::DocumentName | Self::DocumentSize { .. } => "INVALID_DOCUMENT",
+            Self::DocumentsFull { .. } => "DOCUMENTS_FULL",
             Self::Json(_) => "INVALID_JSON",
             Self::Signature => "FEEDBACK_SIGNATURE",
             Self::Unknown(_) => "PATTERN_UNKNOWN",

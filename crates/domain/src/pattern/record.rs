@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
 use crate::pattern::confidence::retention_score;
+use crate::pattern::document::DocumentId;
 use crate::pattern::{
     Confidence, PatternError, PatternId, PatternSubmissionId, PatternSubmitterName, PatternTags,
 };
@@ -100,6 +101,8 @@ pub struct Pattern {
     pub proposed: Option<ProposalId>,
     /// Ids of the pattern's recent submissions, one per source, oldest first. Used for deduplication.
     pub observations: Vec<PatternSubmissionId>,
+    /// The private document that the pattern is a chunk of, if any.
+    pub document: Option<Arc<DocumentId>>,
 }
 
 impl Pattern {
@@ -206,6 +209,8 @@ struct StoredPattern {
     elevation: Option<([u8; 32], u64, u64, i64)>,
     proposed: Option<[u8; 32]>,
     observations: Vec<[u8; 16]>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    document: Option<DocumentId>,
 }
 
 impl From<&Pattern> for StoredPattern {
@@ -236,6 +241,7 @@ impl From<&Pattern> for StoredPattern {
             elevation: it.elevation.as_ref().map(elevation),
             proposed: it.proposed.map(|proposal| proposal.0),
             observations: it.observations.iter().map(|it| it.0).collect(),
+            document: it.document.as_deref().cloned(),
         }
     }
 }
@@ -277,6 +283,7 @@ impl TryFrom<StoredPattern> for Pattern {
             }),
             proposed: kept.proposed.map(ProposalId),
             observations: kept.observations.into_iter().map(PatternSubmissionId).collect(),
+            document: kept.document.map(Arc::new),
         })
     }
 }

@@ -4,6 +4,7 @@
 //! them once they are on disk, and [`PatternTable::rollback`] rolls all of them back if the write failed. Memory thus stays
 //! consistent with the disk, and the second of two equal patterns in one batch sees the first.
 
+mod documents;
 mod eviction;
 mod undo;
 
@@ -226,7 +227,10 @@ impl PatternTable {
             draft.content.len(),
             embedding.unit_vector().len(),
         );
-        let evicted = self.evict_until_fits(&draft.source, size, now_ms)?;
+        let evicted = match draft.document {
+            Some(_) => Vec::new(),
+            None => self.evict_until_fits(&draft.source, size, now_ms)?,
+        };
         let pattern = Arc::new(Pattern {
             id,
             number: self.last + 1,
@@ -247,6 +251,7 @@ impl PatternTable {
             elevation: None,
             proposed: None,
             observations: vec![observation],
+            document: draft.document.clone(),
         });
         self.last += 1;
         self.insert_row(index, Arc::clone(&pattern), embedding.unit_vector())?;

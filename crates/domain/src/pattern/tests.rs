@@ -24,6 +24,7 @@ pub(crate) fn full() -> Pattern {
     Pattern {
         id: PatternId([1; 16]),
         number: 7,
+        document: None,
         embedder: Arc::new(embedder(3)),
         tags: PatternTags::new(vec!["b".into(), "\u{6f22}".into(), "a".into()]).unwrap(),
         source: PatternSubmitterName::new("node:1").unwrap(),

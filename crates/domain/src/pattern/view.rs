@@ -1,8 +1,10 @@
 //! Immutable snapshot of pattern memory for recall. Readers never block the writer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::embedding::EmbedderId;
+use crate::pattern::document::{DocumentId, DocumentSummary, MemoryAccount};
 use crate::pattern::index::{SearchHit, VectorIndex, VectorSearchParams};
 use crate::pattern::{
     Pattern, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
@@ -14,7 +16,8 @@ use crate::pattern::{
 pub struct RecallQuery {
     /// Query text, which the node embeds, or a query embedding.
     pub near: QueryTextOrEmbedding,
-    limit: usize,
+    /// Maximum number of results.
+    pub limit: usize,
     similarity_min: f32,
     filter: RecallFilter,
 }
@@ -37,12 +40,20 @@ pub struct RecallFilter {
     pub source: Option<PatternSubmitterName>,
     /// If set, matches only patterns that consensus has (or has not) accepted.
     pub is_elevated: Option<bool>,
+    /// If set, matches what this account may read. Otherwise no chunk of a document matches.
+    pub account: Option<MemoryAccount>,
 }
 
 impl RecallFilter {
     /// Whether a pattern matches the filter.
     pub fn matches(&self, pattern: &Pattern) -> bool {
-        self.is_elevated.is_none_or(|wanted| wanted == pattern.elevation.is_some())
+        let is_readable = match (&self.account, &pattern.document) {
+            (Some(account), Some(document)) => account.id == document.account,
+            (Some(account), None) => account.reads_patterns,
+            (None, document) => document.is_none(),
+        };
+        is_readable
+            && self.is_elevated.is_none_or(|wanted| wanted == pattern.elevation.is_some())
             && self.source.as_ref().is_none_or(|source| *source == pattern.source)
             && pattern.tags.contains_all(&self.tags)
     }
@@ -92,8 +103,10 @@ fn to_near_duplicates(hits: Vec<SearchHit>) -> Vec<NearDuplicate> {
 pub struct PatternTableSnapshot {
     /// One vector index per embedder.
     pub indexes: Vec<(Arc<EmbedderId>, VectorIndex)>,
-    /// Total count and size of the patterns.
+    /// Total count and size of the patterns, without the chunks of documents.
     pub held: PatternCountAndSize,
+    /// Number of chunks of each account that has documents.
+    pub account_chunks: BTreeMap<String, usize>,
     /// Number of distinct sources that submitted patterns.
     pub sources: usize,
     /// Capacity limits.
@@ -117,6 +130,7 @@ impl PatternTableSnapshot {
         Self {
             indexes: Vec::new(),
             held: PatternCountAndSize::default(),
+            account_chunks: BTreeMap::new(),
             sources: 0,
             bounds: limits,
             revision: 0,
@@ -161,22 +175,76 @@ impl PatternTableSnapshot {
         let Some(index) = self.index_for_embedder(embedding.embedder()) else { return Vec::new() };
         let mut hits =
             index.find_near_duplicates(embedding.unit_vector(), SIMILAR_PATTERNS_MAX + 1);
-        hits.retain(|hit| hit.pattern.id != excluded_id);
+        hits.retain(|hit| hit.pattern.id != excluded_id && hit.pattern.document.is_none());
         to_near_duplicates(hits)
     }
 
-    /// Iterates over all patterns.
+    /// Iterates over all patterns that are not chunks of documents.
     pub fn patterns(&self) -> impl Iterator<Item = &Arc<Pattern>> {
-        self.indexes.iter().flat_map(|(_, index)| index.patterns())
+        self.indexes
+            .iter()
+            .flat_map(|(_, index)| index.patterns())
+            .filter(|it| it.document.is_none())
+    }
+
+    /// Returns, for each embedder, one pattern that passes the filter of `query`.
+    pub fn one_pattern_per_embedder(&self, query: &RecallQuery) -> Vec<Arc<Pattern>> {
+        let indexes = self.indexes.iter();
+        indexes
+            .filter_map(|(_, it)| it.patterns().find(|it| query.filter.matches(it)))
+            .cloned()
+            .collect()
+    }
+
+    /// Iterates over the chunks of an account's documents.
+    pub(super) fn chunks_of(&self, account: &str) -> impl Iterator<Item = (&DocumentId, &Pattern)> {
+        let all = self.indexes.iter().flat_map(|(_, index)| index.patterns());
+        all.filter_map(|it| Some((it.document.as_deref()?, &**it)))
+            .filter(move |(it, _)| it.account == account)
+    }
+
+    /// Lists an account's documents by name.
+    pub fn documents(&self, account: &str) -> Vec<DocumentSummary> {
+        let mut by_name = BTreeMap::new();
+        for (document, chunk) in self.chunks_of(account) {
+            let summary = by_name.entry(&document.name).or_insert_with(|| DocumentSummary {
+                name: document.name.clone(),
+                chunks: 0,
+                bytes: 0,
+                embedder: Arc::clone(&chunk.embedder),
+                added_at_ms: chunk.learned_at_ms,
+            });
+            summary.chunks += 1;
+            summary.bytes += u64::from(chunk.content_bytes);
+        }
+        by_name.into_values().collect()
+    }
+
+    /// Checks that an account has at most `max` chunks once `document` has `chunks` of them.
+    ///
+    /// # Errors
+    /// [`PatternError::DocumentsFull`].
+    pub fn check_document_quota(
+        &self,
+        document: &DocumentId,
+        chunks: usize,
+        max: usize,
+    ) -> Result<(), PatternError> {
+        let others =
+            self.chunks_of(&document.account).filter(|(it, _)| it.name != document.name).count();
+        let free = max.saturating_sub(others);
+        if chunks > free { Err(PatternError::DocumentsFull { chunks, free, max }) } else { Ok(()) }
     }
 
     /// Computes statistics at `now_ms`.
     pub fn stats(&self, now_ms: i64) -> PatternMemoryStats {
+        let count =
+            |index: &VectorIndex| index.patterns().filter(|it| it.document.is_none()).count();
         let mut figures = PatternMemoryStats {
             held: self.held,
             sources: self.sources,
             bounds: self.bounds,
-            embedders: self.indexes.iter().map(|(id, it)| (Arc::clone(id), it.len())).collect(),
+            embedders: self.indexes.iter().map(|(id, it)| (Arc::clone(id), count(it))).collect(),
             index_bytes: self.indexes.iter().map(|(_, index)| index.memory_bytes()).sum(),
             elevated: 0,
             pinned: 0,

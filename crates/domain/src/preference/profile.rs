@@ -178,6 +178,30 @@ impl PreferenceProfile {
         })
     }
 
+    /// Makes a preference value active at once, with full confidence, and forgets the setting's other values.
+    ///
+    /// # Errors
+    /// As [`PreferenceProfile::record_choice`].
+    pub fn set_choice(
+        &mut self,
+        choice: &ValidatedPreference,
+        at_ms: i64,
+        notes_max: usize,
+    ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
+        let observations = self.record_choice(choice, at_ms, notes_max)?.entry.observations;
+        let (value, stats) = (
+            choice.value().to_owned(),
+            PreferenceValueStats { confidence: 1.0, observations, at_ms },
+        );
+        let only = CandidatePreferenceValues {
+            incumbent: Some(value.clone()),
+            values: [(value, stats)].into(),
+        };
+        self.slots.insert(choice.setting().clone(), only);
+        let entry = stats.to_profile_entry(choice.clone(), true);
+        Ok(PreferenceObservationResult { entry, effect: PreferenceProfileChange::Activated })
+    }
+
     fn custom_preference_count(&self) -> usize {
         self.slots.keys().filter(|slot| slot.kind() == PreferenceKind::Custom).count()
     }

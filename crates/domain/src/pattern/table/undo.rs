@@ -50,9 +50,14 @@ impl PatternTable {
         let (id, bytes, source) =
             (pattern.id, pattern.accounted_size_bytes(), pattern.source.clone());
         let (proposed, expected) = (pattern.proposed, self.view.indexes[index].1.dimension());
+        let document = pattern.document.clone();
         let row = self.view.indexes[index].1.push(pattern, unit_vector);
         let row = row.ok_or(PatternError::Dimension { found: unit_vector.len(), expected })?;
         self.locations.insert(id, EmbeddingLocation { index, row });
+        if let Some(document) = document {
+            *self.view.account_chunks.entry(document.account.clone()).or_default() += 1;
+            return Ok(());
+        }
         if let Some(proposal) = proposed {
             self.proposed.insert(id, proposal);
         }
@@ -74,6 +79,13 @@ impl PatternTable {
         self.proposed.remove(&id);
         if let Some(moved) = &removed.moved {
             self.locations.insert(moved.id, EmbeddingLocation { index, row });
+        }
+        if let Some(document) = &removed.pattern.document {
+            match self.view.account_chunks.get_mut(&document.account) {
+                Some(chunks @ 2..) => *chunks -= 1,
+                _ => _ = self.view.account_chunks.remove(&document.account),
+            }
+            return Ok(removed);
         }
         let (bytes, source) = (removed.pattern.accounted_size_bytes(), &removed.pattern.source);
         self.view.held.patterns -= 1;

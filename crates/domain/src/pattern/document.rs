@@ -1,0 +1,153 @@
+//! Documents: long texts that are stored as one pattern per chunk, and are private to an account.
+//!
+//! Chunks share the index and the tables with other patterns, but nothing else. They count only against their account's
+//! quota, are never evicted, and cannot be listed, rated or proposed to the federation.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::embedding::EmbedderId;
+use crate::pattern::PatternError;
+
+/// Maximum length of a document name, in characters.
+pub const NAME_CHARS_MAX: usize = 255;
+
+/// Maximum size of a document's text, in bytes: about 1,500 pages. All its chunks are stored in one transaction.
+pub const TEXT_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum chunk size, in tokens. Longer chunks mix topics, and crowd the prompt.
+const CHUNK_TOKENS_MAX: usize = 256;
+
+/// Bytes per token assumed when sizing chunks. English prose has about 4.7; a chunk with fewer is split again.
+const BYTES_PER_TOKEN: usize = 4;
+
+/// Places where a chunk may end, best first: paragraphs, sentences, lines, words.
+const SEPARATORS: [&[&str]; 4] =
+    [&["\n\n"], &[". ", ".\n", "? ", "! ", "\u{3002}", "\u{61f} "], &["\n"], &[" "]];
+
+/// Identity of a document. Adding a document with the same identity replaces it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DocumentId {
+    /// Id of the account that owns the document; see [`MemoryAccount::id`].
+    pub account: String,
+    /// Name that the account chose, usually a file name.
+    pub name: String,
+}
+
+impl DocumentId {
+    /// Validates a document name.
+    ///
+    /// # Errors
+    /// [`PatternError::DocumentName`].
+    pub fn new(account: &MemoryAccount, name: &str) -> Result<Self, PatternError> {
+        // URL parsers remove the path segments `.` and `..`, so such a document could not be deleted.
+        let is_valid = !matches!(name.trim(), "" | "." | "..")
+            && name.chars().count() <= NAME_CHARS_MAX
+            && !name.chars().any(char::is_control);
+        let id = || Self { account: account.id.clone(), name: name.to_owned() };
+        is_valid.then(id).ok_or(PatternError::DocumentName)
+    }
+}
+
+/// The part of pattern memory that a client may read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemoryAccount {
+    /// Id made by [`client_storage_id`](crate::ledger::client_storage_id), which differs between two API keys of the
+    /// same name.
+    pub id: String,
+    /// Whether the client also reads the patterns that are not part of a document. API keys do not.
+    pub reads_patterns: bool,
+}
+
+/// Size and embedder of a stored document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DocumentSummary {
+    /// Name of the document.
+    pub name: String,
+    /// Number of distinct chunks.
+    pub chunks: usize,
+    /// Total size of the chunks, in bytes.
+    pub bytes: u64,
+    /// Embedder of the chunks.
+    pub embedder: Arc<EmbedderId>,
+    /// Time at which the document was added, in Unix milliseconds.
+    pub added_at_ms: i64,
+}
+
+/// Returns the chunk size in bytes for an embedding model with a context window of `context_tokens`.
+pub fn chunk_bytes_max(context_tokens: Option<usize>) -> usize {
+    BYTES_PER_TOKEN * context_tokens.unwrap_or(usize::MAX).min(CHUNK_TOKENS_MAX)
+}
+
+/// Splits a text into trimmed, non-empty chunks of at most `bytes_max` bytes, or of one character if that is longer.
+/// Only whitespace between chunks is lost.
+///
+/// A Markdown heading starts a new chunk, unless the current one is very short. Otherwise a chunk ends at the best
+/// separator in its last two thirds.
+///
+/// ```
+/// use bizra_domain::pattern::document::split_into_chunks;
+///
+/// assert_eq!(split_into_chunks("Herons fish. They stand still.", 24), ["Herons fish.", "They stand still."]);
+/// ```
+pub fn split_into_chunks(text: &str, bytes_max: usize) -> Vec<&str> {
+    let (mut chunks, mut rest) = (Vec::new(), text.trim());
+    while !rest.is_empty() {
+        let (chunk, after) = rest.split_at(first_chunk_bytes(rest, bytes_max));
+        chunks.push(chunk.trim_end());
+        rest = after.trim_start();
+    }
+    chunks
+}
+
+fn first_chunk_bytes(text: &str, bytes_max: usize) -> usize {
+    let window = &text[..text.floor_char_boundary(bytes_max).max(text.ceil_char_boundary(1))];
+    let is_heading = |at: &usize| text[at + 2..].trim_start_matches('#').starts_with(' ');
+    let mut headings = window.match_indices("\n\n#").map(|(at, _)| at).filter(is_heading);
+    if let Some(at) = headings.find(|at| *at > bytes_max / 8) {
+        return at;
+    }
+    if window.len() == text.len() {
+        return text.len();
+    }
+    let last_end = |separators: &&[&str]| {
+        let ends = separators.iter().filter_map(|it| Some(window.rfind(it)? + it.len()));
+        ends.max().filter(|end| *end > bytes_max / 3)
+    };
+    SEPARATORS.iter().find_map(last_end).unwrap_or(window.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn chunks_fit_and_lose_only_whitespace(
+            text in "([a-z]{1,9}|[ .\n#]|\n\n# |\u{6f22}|\u{3002}|\u{1f600}){0,80}",
+            bytes_max in 0..64_usize,
+        ) {
+            let chunks = split_into_chunks(&text, bytes_max);
+            for chunk in &chunks {
+                prop_assert!(!chunk.is_empty() && (chunk.len() <= bytes_max || chunk.chars().count() == 1));
+            }
+            let visible = |text: &str| text.split_whitespace().collect::<String>();
+            prop_assert_eq!(visible(&chunks.concat()), visible(&text));
+        }
+    }
+
+    #[test]
+    fn a_section_keeps_its_heading_and_starts_a_chunk() {
+        let text = "# House\n\n## Boiler\n\nIt is serviced in May.\n\n#hashtag\n\n## Bins\n\nThey go out on Monday.";
+        assert_eq!(
+            split_into_chunks(text, 128),
+            [
+                "# House\n\n## Boiler\n\nIt is serviced in May.\n\n#hashtag",
+                "## Bins\n\nThey go out on Monday."
+            ]
+        );
+    }
+}

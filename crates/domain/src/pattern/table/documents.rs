@@ -1,0 +1,55 @@
+//! Adding and removing the chunks of documents.
+
+use std::sync::Arc;
+
+use super::PatternTable;
+use crate::pattern::document::{DocumentId, DocumentSummary};
+use crate::pattern::{PatternDraft, PatternError};
+
+impl PatternTable {
+    /// Stores the embedded `chunks` of a document in place of any that it had. Equal chunks are stored once.
+    ///
+    /// # Errors
+    /// [`PatternError`] if there are no chunks, they do not all have the same embedder, or the account would have more than
+    /// `account_chunks_max` chunks. Nothing changes then.
+    pub fn replace_document(
+        &mut self,
+        document: &Arc<DocumentId>,
+        chunks: &[PatternDraft],
+        account_chunks_max: usize,
+        now_ms: i64,
+    ) -> Result<DocumentSummary, PatternError> {
+        self.view.check_document_quota(document, chunks.len(), account_chunks_max)?;
+        let first = chunks.first().and_then(PatternDraft::embedding);
+        let embedder = first.ok_or(PatternError::DocumentSize { found: 0 })?.embedder();
+        let mut identified = Vec::with_capacity(chunks.len());
+        for chunk in chunks {
+            let embedding = chunk.embedding().filter(|it| it.embedder() == embedder);
+            let embedding = embedding.ok_or(PatternError::Embedder)?;
+            let chunk = PatternDraft { document: Some(Arc::clone(document)), ..chunk.clone() };
+            identified.push((chunk.pattern_and_submission_ids(embedder)?, chunk, embedding));
+        }
+        // The last step that can fail.
+        self.find_or_create_index(embedder)?;
+        self.forget_documents(&document.account, Some(&document.name));
+        let (name, embedder) = (document.name.clone(), Arc::clone(embedder));
+        let mut summary =
+            DocumentSummary { name, chunks: 0, bytes: 0, embedder, added_at_ms: now_ms };
+        for ((id, observation), chunk, embedding) in identified {
+            if self.pattern(id).is_err() {
+                self.insert_pattern(&chunk, embedding, id, observation, now_ms)?;
+                summary.chunks += 1;
+                summary.bytes += chunk.content.len() as u64;
+            }
+        }
+        Ok(summary)
+    }
+
+    /// Removes an account's document of this name, or all its documents, and returns the number of chunks removed.
+    pub fn forget_documents(&mut self, account: &str, name: Option<&str>) -> usize {
+        let chunks =
+            self.view.chunks_of(account).filter(|(it, _)| name.is_none_or(|name| it.name == name));
+        let ids: Vec<_> = chunks.map(|(_, chunk)| chunk.id).collect();
+        ids.into_iter().filter(|id| self.forget(*id).is_ok()).count()
+    }
+}

@@ -1,0 +1,222 @@
+//! Adding documents, and recalling them as sources for a chat.
+
+use std::sync::Arc;
+
+use bizra_domain::pattern::document::{
+    DocumentId, DocumentSummary, MemoryAccount, TEXT_BYTES_MAX, chunk_bytes_max, split_into_chunks,
+};
+use bizra_domain::pattern::sources::{
+    PromptSources, RERANK_CANDIDATES, RecalledSource, SIMILARITY_MIN, SOURCES_PER_TURN, SourceQuery,
+};
+use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
+use bizra_domain::pattern::{
+    PatternDraft, PatternError, PatternSubmitterName, PatternTags, normalize_unicode_and_line_ends,
+};
+use tokio::sync::{Semaphore, watch};
+use tracing::{info, warn};
+
+use super::{PatternService, lock_ignoring_poison, map_store_error, unavailable_error};
+use crate::actors::pattern_memory::encoders::InstalledEncoder;
+use crate::actors::pattern_memory::job::PatternWriteJob;
+use crate::messages::accounts::ClientAccounts;
+use crate::messages::addr::{Addr, Reply};
+use crate::messages::backend::BackendMsg;
+use crate::messages::pattern_memory::{
+    DocumentListing, DocumentProgress, PatternMemoryError, SourceSearchResult,
+};
+
+/// Number of chunks per embedding request. Small, so that other users' searches get their turn during a long document.
+const CHUNKS_PER_BATCH: usize = 8;
+
+/// Dependencies and limits for documents. The default has no models, and so accepts no documents.
+#[derive(Clone, Debug, Default)]
+pub struct DocumentDeps {
+    /// Backend of the node's own engines, which run the embedding and rerank models.
+    pub edge: Option<Addr<BackendMsg>>,
+    /// API keys, whose documents are deleted when they are revoked.
+    pub accounts: ClientAccounts,
+    /// Maximum number of chunks per account.
+    pub account_chunks_max: usize,
+}
+
+impl PatternService {
+    /// Chunks, embeds and stores a document. An earlier version stays in place until the new one is durable.
+    pub(crate) async fn add_document(
+        self: &Arc<Self>,
+        document: DocumentId,
+        text: Arc<str>,
+        progress: &watch::Sender<DocumentProgress>,
+    ) -> Result<DocumentSummary, PatternMemoryError> {
+        if text.trim().is_empty() || text.len() > TEXT_BYTES_MAX {
+            return Err(PatternError::DocumentSize { found: text.trim_start().len() }.into());
+        }
+        let encoders = self.installed_encoders().await?;
+        let embedder =
+            self.choose_embedder(&encoders).ok_or(PatternMemoryError::NoEmbeddingModel)?;
+        let bytes_max = chunk_bytes_max(embedder.model.context_length);
+        let (view, document) = (self.view.load_full(), Arc::new(document));
+        let (checked, chunks_max) =
+            (Arc::clone(&document), self.parts.documents.account_chunks_max);
+        let split = move || {
+            let text = normalize_unicode_and_line_ends(text.trim_start_matches('\u{feff}'));
+            let chunks = split_into_chunks(&text, bytes_max);
+            // Checked again when the document is stored; this spares minutes of embedding.
+            view.check_document_quota(&checked, chunks.len(), chunks_max)?;
+            Ok(chunks.into_iter().map(str::to_owned).collect::<Vec<_>>())
+        };
+        let texts = self.run_blocking_limited(split).await?;
+        let chunks = embed_chunks(embedder, &texts, &self.uploading, progress).await?;
+        let (reply, stored) = Reply::channel();
+        self.submit(PatternWriteJob::ReplaceDocument { document, chunks, chunks_max, reply }).await;
+        stored.await.map_err(unavailable_error)?
+    }
+
+    /// Lists an account's documents, and the models that would be used.
+    pub(crate) async fn list_documents(
+        &self,
+        account: String,
+    ) -> Result<DocumentListing, PatternMemoryError> {
+        let (view, encoders) = (self.view.load_full(), self.installed_encoders().await?);
+        Ok(DocumentListing {
+            documents: self.run_blocking_limited(move || Ok(view.documents(&account))).await?,
+            chunks_max: self.parts.documents.account_chunks_max,
+            embedding_model: self.choose_embedder(&encoders).map(|it| it.model.name.clone()),
+            rerank_model: encoders.reranker().map(|it| it.model.name.clone()),
+        })
+    }
+
+    /// Deletes an account's document of this name, or all its documents, and returns the number of chunks deleted.
+    pub(crate) async fn forget_documents(
+        self: &Arc<Self>,
+        account: String,
+        name: Option<String>,
+    ) -> Result<usize, PatternMemoryError> {
+        let (reply, forgotten) = Reply::channel();
+        self.submit(PatternWriteJob::ForgetDocuments { account, name, reply }).await;
+        forgotten.await.map_err(unavailable_error)?
+    }
+
+    /// Deletes the documents of revoked API keys. Runs periodically rather than at revocation, so that it also covers a
+    /// crash in between, and an upload that ends later.
+    pub(crate) async fn forget_documents_of_revoked_keys(self: &Arc<Self>) {
+        let mut accounts: Vec<_> = self.view.load().account_chunks.keys().cloned().collect();
+        accounts.retain(|it| self.parts.documents.accounts.budgets().is_id_of_revoked_key(it));
+        for account in accounts {
+            match self.forget_documents(account.clone(), None).await {
+                Ok(chunks) => info!(account, chunks, "deleted the documents of a revoked API key"),
+                Err(error) => {
+                    warn!(account, %error, "failed to delete the documents of a revoked API key; will retry")
+                }
+            }
+        }
+    }
+
+    /// Finds the `limit` patterns of an account that are most relevant to `text`, and reranks them if a reranker is installed.
+    pub(crate) async fn search_sources(
+        self: &Arc<Self>,
+        account: MemoryAccount,
+        text: &str,
+        limit: usize,
+    ) -> Result<SourceSearchResult, PatternMemoryError> {
+        let mut result = SourceSearchResult::default();
+        if text.trim().is_empty() {
+            return Ok(result);
+        }
+        let filter = RecallFilter { account: Some(account), ..RecallFilter::default() };
+        let (near, candidates) =
+            (QueryTextOrEmbedding::Text(text.into()), limit.max(RERANK_CANDIDATES));
+        let found =
+            self.recall(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?).await?;
+        let sources = found.into_iter().map(|it| RecalledSource {
+            number: 0,
+            turn: 0,
+            pattern: it.pattern.id,
+            document: it.pattern.document.as_ref().map(|it| it.name.clone()),
+            score: it.similarity,
+            text: it.content,
+        });
+        let mut sources: Vec<_> = sources.collect();
+        if !sources.is_empty()
+            && let Some(reranker) = self.installed_encoders().await?.reranker()
+        {
+            match reranker.rerank(text, sources.iter().map(|it| it.text.clone()).collect()).await {
+                Ok(scores) => {
+                    sources.iter_mut().zip(scores).for_each(|(source, score)| source.score = score);
+                    sources.sort_by(|a, b| b.score.total_cmp(&a.score));
+                    result.rerank_model = Some(reranker.model.name.clone());
+                }
+                Err(error) => warn!(%error, "sources keep the order of their similarity"),
+            }
+        }
+        result.sources =
+            (1..=limit).zip(sources).map(|(number, it)| RecalledSource { number, ..it }).collect();
+        Ok(result)
+    }
+
+    /// Chooses the sources of a chat request: those of its earlier turns, and the matches of its last user message.
+    pub(crate) async fn choose_sources(
+        self: &Arc<Self>,
+        account: MemoryAccount,
+        query: &SourceQuery,
+    ) -> Result<PromptSources, PatternMemoryError> {
+        let (mut chosen, needs_search) =
+            lock_ignoring_poison(&self.source_history).earlier_sources(query);
+        let ids: Vec<_> = chosen.sources.iter().map(|it| it.pattern).collect();
+        let texts = self.parts.store.run_blocking(move |store| store.pattern_texts(&ids)).await;
+        // A pattern that was deleted meanwhile has no text.
+        let earlier = chosen.sources.drain(..).zip(texts.map_err(map_store_error)?);
+        chosen.sources =
+            earlier.filter_map(|(it, text)| Some(RecalledSource { text: text?, ..it })).collect();
+        if needs_search {
+            let found = self.search_sources(account, &query.text, SOURCES_PER_TURN).await?;
+            chosen.extend(query, found.sources);
+            lock_ignoring_poison(&self.source_history).record(query, chosen.clone());
+        }
+        Ok(chosen)
+    }
+}
+
+/// Embeds chunks, in order. Only the model knows their token counts, so a chunk that it finds too long is split again.
+async fn embed_chunks(
+    embedder: &InstalledEncoder,
+    texts: &[String],
+    permits: &Semaphore,
+    progress: &watch::Sender<DocumentProgress>,
+) -> Result<Vec<PatternDraft>, PatternMemoryError> {
+    let source = PatternSubmitterName::new("document")?;
+    let mut drafts = Vec::with_capacity(texts.len());
+    // A stack, with the next batch on top.
+    let mut batches: Vec<_> =
+        texts.chunks(CHUNKS_PER_BATCH).rev().map(<[String]>::to_vec).collect();
+    let mut chunks = texts.len();
+    while let Some(mut batch) = batches.pop() {
+        progress.send_replace(DocumentProgress { embedded: drafts.len(), chunks });
+        let _permit = permits.acquire().await;
+        match (embedder.embed(batch.clone(), false).await?, batch.as_slice()) {
+            (Some(embeddings), _) => {
+                for (text, embedding) in batch.iter().zip(embeddings) {
+                    drafts.push(PatternDraft::new(
+                        text,
+                        PatternTags::default(),
+                        source.clone(),
+                        Some(embedding),
+                    )?);
+                }
+            }
+            (None, [text]) => {
+                let parts = split_into_chunks(text, text.len() * 2 / 3);
+                if parts.len() < 2 {
+                    return Err(embedder.failure("its context window does not hold one character"));
+                }
+                chunks += parts.len() - 1;
+                batches.push(parts.into_iter().map(str::to_owned).collect());
+            }
+            (None, _) => {
+                let second_half = batch.split_off(batch.len() / 2);
+                batches.extend([second_half, batch]);
+            }
+        }
+    }
+    progress.send_replace(DocumentProgress { embedded: chunks, chunks });
+    Ok(drafts)
+}

@@ -1,0 +1,287 @@
+//! Endpoints for private documents, and the step that adds them to a chat as sources.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use axum::extract::rejection::PathRejection;
+use axum::extract::{FromRequestParts, Path, Request, State};
+use axum::response::{IntoResponse, Response};
+use bizra_api::memory::{
+    AddDocumentRequest, DeleteDocumentResponse, DocumentListResponse, DocumentProgressEvent,
+    DocumentResponse, MemorySearchRequest, MemorySearchResponse, MemorySource,
+};
+use bizra_domain::inference::InferenceRequest;
+use bizra_domain::inference::route::find_model;
+use bizra_domain::ledger::{ApiKeyDenial, account_from_client_storage_id};
+use bizra_domain::pattern::document::{DocumentId, MemoryAccount};
+use bizra_domain::pattern::sources::{
+    PromptSources, SOURCES_PER_TURN, SourceQuery, insert_sources,
+};
+use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternError, RECALL_MAX};
+use bizra_domain::rate::ClientIdentity;
+use hyper::StatusCode;
+use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
+use hyper::http::request::Parts;
+use tokio::sync::watch;
+use tokio::time::{MissedTickBehavior, interval};
+use utoipa_axum::routes;
+
+use crate::adapters::pdf::TRUNCATION_NOTE;
+use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
+use crate::http::body::{JsonBody, read_json_body_with_limit};
+use crate::http::documents::{EXTRACT_TIMEOUT, read_base64_file};
+use crate::http::error::{ApiError, bad_request_at_json_path};
+use crate::http::generation::sse_event;
+use crate::http::openapi::events;
+use crate::http::request_id::RequestId;
+use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::http::stream::X_ACCEL_BUFFERING;
+use crate::messages::addr::Deadline;
+use crate::messages::pattern_memory::DocumentProgress;
+
+/// Path of the documents, whose request bodies may be as large as a prompt.
+pub(super) const DOCUMENTS: &str = "/api/v1/memory/documents";
+
+/// Interval between the progress events of an upload, which also keep its connection open.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) fn routes() -> Vec<RouteGroup> {
+    let (class, rate) = (AccessClass::Act, RateLimitClass::Act);
+    vec![
+        route_group(
+            class,
+            rate,
+            RouteTimeoutKind::Generate,
+            [routes!(list_documents, add_document)],
+        )
+        .allow_api_keys(),
+        route_group(
+            class,
+            rate,
+            RouteTimeoutKind::Act,
+            [routes!(delete_document), routes!(search_memory)],
+        )
+        .allow_api_keys(),
+    ]
+}
+
+/// Extractor for the account whose documents the caller reads and writes.
+#[derive(Debug)]
+struct CallerAccount(MemoryAccount);
+
+impl FromRequestParts<AppState> for CallerAccount {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
+        let Ok(IdentifiedClient(client)) = IdentifiedClient::from_request_parts(parts, app).await;
+        account_of(app, client).map(Self)
+    }
+}
+
+fn account_of(app: &AppState, client: ClientIdentity) -> Result<MemoryAccount, ApiError> {
+    Ok(app.handles.accounts.budgets().memory_account(client).ok_or(ApiKeyDenial::Key)?)
+}
+
+/// Lists the caller's documents.
+#[utoipa::path(get, path = DOCUMENTS, responses((status = 200, body = DocumentListResponse)))]
+async fn list_documents(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    CallerAccount(account): CallerAccount,
+) -> Result<Json<DocumentListResponse>, ApiError> {
+    let deadline = deadline.capped_to_timeout(app.limits.request_timeout);
+    let name = account_from_client_storage_id(&account.id).to_owned();
+    let listing = app.handles.pattern_memory.list_documents(deadline, account.id).await??;
+    Ok(Json(DocumentListResponse {
+        account: name,
+        documents: listing.documents.into_iter().map(Into::into).collect(),
+        chunks_max: listing.chunks_max,
+        embedding_model: listing.embedding_model,
+        rerank_model: listing.rerank_model,
+    }))
+}
+
+/// Adds a document that only the caller can read: text, Markdown or PDF.
+///
+/// The text is split into chunks and embedded by a model on this machine. A document of the same name is replaced
+/// atomically. Nothing is stored if the client disconnects while the text is being embedded.
+///
+/// With `"stream": true` the response is a stream of server-sent events: `progress`, then `done` with the document or
+/// `error` with the error body.
+#[utoipa::path(
+    post,
+    path = DOCUMENTS,
+    request_body = AddDocumentRequest,
+    responses(
+        (status = 200, content(
+            (DocumentResponse = "application/json"),
+            ("text/event-stream", extensions(("x-itemSchema" = json!(events::document_event_schema())))),
+        )),
+        (status = 409, description = "No embedding model is installed (`NO_EMBEDDING_MODEL`), or the account's quota is \
+                                      used up (`DOCUMENTS_FULL`)."),
+        (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
+    ),
+)]
+async fn add_document(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    IdentifiedClient(client): IdentifiedClient,
+    id: RequestId,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let AddDocumentRequest { name, text, data, stream } =
+        read_json_body_with_limit(request, app.limits.prompt_bytes_max, &app.limits).await?;
+    let document = DocumentId::new(&account_of(&app, client)?, &name)?;
+    let (sender, progress) = watch::channel(DocumentProgress::default());
+    let readiness = app.readiness.clone();
+    let work = Box::pin(async move {
+        let text = document_text(&app, client, text, data).await?;
+        let added =
+            app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
+        Ok::<_, ApiError>(DocumentResponse::from(added))
+    });
+    if stream != Some(true) {
+        return Ok(Json(work.await?).into_response());
+    }
+    let mut ticks = interval(PROGRESS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The body owns the work, so a disconnect cancels it.
+    let events = futures_util::stream::unfold(
+        Some((work, ticks, progress, readiness, id)),
+        async |state| {
+            let (mut work, mut ticks, progress, readiness, id) = state?;
+            let outcome = tokio::select! {
+                outcome = &mut work => Some(outcome),
+                () = readiness.wait_for_abort() => Some(Err(ApiError::shutting_down())),
+                _ = ticks.tick() => None,
+            };
+            let DocumentProgress { embedded, chunks } = *progress.borrow();
+            let (event, state) = match outcome {
+                Some(Ok(document)) => (sse_event(Some("done"), &document), None),
+                Some(Err(error)) => {
+                    if let Some(reason) = error.log_only_reason() {
+                        tracing::error!(request_id = %id, error = reason, "failed to add a document");
+                    }
+                    (sse_event(Some("error"), &error.to_json(id.as_str())), None)
+                }
+                None => (
+                    sse_event(Some("progress"), &DocumentProgressEvent { embedded, chunks }),
+                    Some((work, ticks, progress, readiness, id)),
+                ),
+            };
+            Some((Ok::<_, Infallible>(event), state))
+        },
+    );
+    let headers = [
+        (CONTENT_TYPE, "text/event-stream"),
+        (CACHE_CONTROL, "no-cache"),
+        (X_ACCEL_BUFFERING, "no"),
+    ];
+    Ok((headers, Body::from_stream(events)).into_response())
+}
+
+/// Returns the whole text of a document that was sent as `text` or as base64 `data`.
+async fn document_text(
+    app: &AppState,
+    client: ClientIdentity,
+    text: Option<String>,
+    data: Option<String>,
+) -> Result<Arc<str>, ApiError> {
+    let text = match (text, data) {
+        (Some(text), None) => Ok(text.into()),
+        (None, Some(data)) => {
+            let deadline = Deadline::after(EXTRACT_TIMEOUT).instant();
+            read_base64_file(&data, app.pdf_reader(), client, deadline).await
+        }
+        _ => Err("send either text or data"),
+    };
+    let whole = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
+        true => Err("the PDF has more than 1 MiB of text; split it"),
+        false => Ok(text),
+    });
+    whole.map_err(|reason| bad_request_at_json_path("INVALID_DOCUMENT", "data", reason))
+}
+
+/// Deletes one of the caller's documents.
+#[utoipa::path(
+    delete,
+    path = "/api/v1/memory/documents/{name}",
+    params(("name" = String, Path, description = "Name of the document, percent-encoded.", example = "house.md")),
+    responses((status = 200, body = DeleteDocumentResponse), (status = 404, description = "Document not found.")),
+)]
+async fn delete_document(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    CallerAccount(account): CallerAccount,
+    name: Result<Path<String>, PathRejection>,
+) -> Result<Json<DeleteDocumentResponse>, ApiError> {
+    let Path(name) = name?;
+    match app.handles.pattern_memory.forget_document(deadline, account.id, name.clone()).await?? {
+        0 => {
+            let error =
+                "you have no document of this name; to list them, run: bizra patterns documents";
+            Err(ApiError::new(StatusCode::NOT_FOUND, "DOCUMENT_UNKNOWN", error))
+        }
+        chunks => Ok(Json(DeleteDocumentResponse { name, chunks })),
+    }
+}
+
+/// Searches the caller's memory as a chat with `memory` would, without generating an answer.
+///
+/// Covers the caller's documents and, unless the caller has an API key, the node's other patterns.
+#[utoipa::path(
+    post,
+    path = "/api/v1/memory/search",
+    request_body = MemorySearchRequest,
+    responses(
+        (status = 200, body = MemorySearchResponse),
+        (status = 409, description = "A document's embedding model was removed or replaced (`EMBEDDING_MODEL_CHANGED`)."),
+    ),
+)]
+async fn search_memory(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    CallerAccount(account): CallerAccount,
+    JsonBody(MemorySearchRequest { query, limit }): JsonBody<MemorySearchRequest>,
+) -> Result<Json<MemorySearchResponse>, ApiError> {
+    if !(1..=CONTENT_BYTES_MAX).contains(&query.len()) {
+        let error = format!("query has {} bytes; expected 1 to {CONTENT_BYTES_MAX}", query.len());
+        return Err(bad_request_at_json_path("OUT_OF_RANGE", "query", error));
+    }
+    let limit = Some(limit.unwrap_or(SOURCES_PER_TURN)).filter(|it| (1..=RECALL_MAX).contains(it));
+    let limit = limit.ok_or(PatternError::Limit)?;
+    let found =
+        app.handles.pattern_memory.search_sources(deadline, account, query, limit).await??;
+    let sources = found.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
+    Ok(Json(MemorySearchResponse { sources, rerank_model: found.rerank_model }))
+}
+
+/// Recalls the client's sources for a chat, and inserts them into its messages.
+///
+/// This precedes the router, so gates, redaction, budgets and the limits on where a request may go all treat the sources
+/// as part of the prompt.
+pub(super) async fn add_sources_to_chat(
+    app: &AppState,
+    deadline: Deadline,
+    client: ClientIdentity,
+    request: &mut InferenceRequest,
+) -> Result<PromptSources, ApiError> {
+    let (account, deadline) =
+        (account_of(app, client)?, deadline.capped_to_timeout(app.limits.act_timeout));
+    let models = app.allowed_models(client, deadline).await?;
+    let model = match &request.model {
+        Some(name) => find_model(&models, name),
+        None => models.iter().filter(|it| !it.is_encoder()).min_by_key(|it| it.is_demo),
+    };
+    let Some(query) = SourceQuery::new(request, &account, model.and_then(|it| it.context_length))
+    else {
+        return Ok(PromptSources::default());
+    };
+    let chosen =
+        app.handles.pattern_memory.choose_sources(deadline, account, Box::new(query)).await??;
+    insert_sources(request, &chosen.sources);
+    Ok(chosen)
+}
