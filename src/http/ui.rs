@@ -44,6 +44,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "keys.js"
     "machines.js"
     "manage.css"
+    "memory.js"
     "models.js"
     "node.js"
     "preact.js"

@@ -8,6 +8,7 @@ import { useFindings } from "./findings.js";
 import { COLOURS, Health } from "./health.js";
 import { Keys } from "./keys.js";
 import { Machines } from "./machines.js";
+import { Memory } from "./memory.js";
 import { Models } from "./models.js";
 import { ProofDialog } from "./proof.js";
 import { Talk } from "./talk.js";
@@ -17,6 +18,7 @@ import { Dot } from "./words.js";
 /** Views by URL fragment, in the order of the navigation. Users with an API key see only those `isForKeys`. */
 const VIEWS = {
   talk: { title: "Chat", component: Talk, isForKeys: true },
+  memory: { title: "Memory", component: Memory, isForKeys: true },
   models: { title: "Models", component: Models },
   keys: { title: "API keys", component: Keys },
   usage: { title: "Usage", component: Usage, isForKeys: true },

@@ -1,0 +1,195 @@
+// Memory view: the user's documents, a test search, and preferences.
+import { html, useEffect, useState } from "./preact.js";
+import { NodeError, act, events, promptSignIn, shared, useNode } from "./node.js";
+import { Problem } from "./words.js";
+
+const DOCUMENTS = "/api/v1/memory/documents";
+const PREFERENCE_TITLES = { language: "Language", style: "Style", verbosity: "Length", code_style: "Code" };
+
+const count = (number, noun) => `${number.toLocaleString()} ${noun}${number === 1 ? "" : "s"}`;
+const post = async (path, body) => (await act("POST", path, body)).json();
+
+/** Files that are waiting, being added or have failed: `{ file, cancel, progress, error }`. They outlive the view. */
+const uploads = shared([]);
+/** Number of changes to the documents, so that the list is fetched again after each. */
+const revision = shared(0);
+let queue = Promise.resolve();
+
+const dismiss = (file) => uploads.set(uploads.get().filter((it) => it.file !== file));
+const update = (file, change) => uploads.set(uploads.get().map((it) => (it.file === file ? { ...it, ...change } : it)));
+
+const toBase64 = (file) => new Promise((resolve, reject) => {
+  const reader = new FileReader();
+  reader.onload = () => resolve(reader.result.split("base64,")[1] ?? "");
+  reader.onerror = () => reject(new Error("This cannot be read. Add files, not folders."));
+  reader.readAsDataURL(file);
+});
+
+async function upload(file, signal) {
+  const response = await act("POST", DOCUMENTS, { name: file.name, data: await toBase64(file), stream: true }, signal);
+  for await (const event of events(response)) {
+    if (event.error) throw new NodeError(response.status, event);
+    if (event.name) return;
+    update(file, { progress: event });
+  }
+  throw new Error("The connection ended before the document was stored.");
+}
+
+/** Adds files one after another, so that each finishes as early as it can. */
+function addFiles(files) {
+  for (const file of files) {
+    const cancel = new AbortController();
+    uploads.set([...uploads.get().filter((it) => !(it.error && it.file.name === file.name)), { file, cancel }]);
+    queue = queue.then(() => upload(file, cancel.signal)).then(
+      () => (dismiss(file), revision.set(revision.get() + 1)),
+      (error) => update(file, { error }),
+    );
+  }
+}
+
+const Upload = ({ file, cancel, progress, error }) => html`<li class="row">
+  <div><strong dir="auto">${file.name}</strong><${Problem} error=${error} /></div>
+  <div class="actions">
+    ${!error && (progress?.chunks
+      ? html`<label>${progress.embedded} of ${count(progress.chunks, "chunk")} <progress max=${progress.chunks} value=${progress.embedded}></progress></label>`
+      : html`<span class="quiet">${progress ? "Reading" : "Waiting"}</span>`)}
+    <button onClick=${() => (cancel.abort(), dismiss(file))}>${error ? "Dismiss" : "Cancel"}</button>
+  </div>
+</li>`;
+
+function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
+  const [error, setError] = useState(null);
+  const remove = () => confirm(`Delete ${name}?`) &&
+    act("DELETE", `${DOCUMENTS}/${encodeURIComponent(name)}`).then(() => revision.set(revision.get() + 1), setError);
+  return html`<li class="row">
+    <div>
+      <strong dir="auto">${name}</strong>
+      <p class="quiet">${[count(chunks, "chunk"), embedder.name.replace(/@\w*$/, ""), new Date(addedAt).toLocaleDateString()].join(" \u00b7 ")}</p>
+      <${Problem} error=${error} />
+    </div>
+    <button class="danger" aria-label="Delete ${name}" onClick=${remove}>Delete</button>
+  </li>`;
+}
+
+/** Accepts files that are dropped anywhere on the page: a near miss would make the browser open the file instead. */
+function useFileDrop() {
+  const [isDragging, setIsDragging] = useState(false);
+  useEffect(() => {
+    const listening = new AbortController();
+    for (const type of ["dragover", "dragleave", "drop"]) {
+      addEventListener(type, (event) => {
+        if (!event.dataTransfer.types.includes("Files")) return;
+        event.preventDefault();
+        setIsDragging(type === "dragover");
+        if (type === "drop") addFiles(event.dataTransfer.files);
+      }, { signal: listening.signal });
+    }
+    return () => listening.abort();
+  }, []);
+  return isDragging;
+}
+
+function Documents() {
+  const { data, error } = useNode(`${DOCUMENTS}?revision=${revision.use()}`, 10, "models");
+  const isDragging = useFileDrop();
+  const choose = ({ target }) => {
+    addFiles([...target.files]);
+    target.value = "";
+  };
+  const chunks = data?.documents.reduce((sum, it) => sum + it.chunks, 0);
+  return html`
+    <h2>Documents</h2>
+    <${Problem} error=${error} />
+    ${data?.account === "anonymous" && html`<p class="actions">
+      Everybody who uses this machine without signing in shares these documents.
+      <button onClick=${() => promptSignIn().then(() => revision.set(revision.get() + 1))}>Sign in to see yours</button>
+    </p>`}
+    ${data?.embedding_model === null && html`
+      <p>Documents need an embedding model. The node's owner can install one with:</p>
+      <code class="line">bizra models pull all-minilm</code>`}
+    <label class="drop ${isDragging ? "over" : ""}">
+      <span>Drop files here, or <u>choose files</u></span>
+      <span class="quiet">Text, Markdown or PDF. A file replaces the document of the same name.</span>
+      <input class="hidden" type="file" multiple onChange=${choose} />
+    </label>
+    <ul class="documents">
+      ${uploads.use().map((it) => html`<${Upload} key=${it.file} ...${it} />`)}
+      ${data?.documents.map((it) => html`<${StoredDocument} key=${it.name} ...${it} />`)}
+    </ul>
+    ${chunks > 0 && html`<p class="quiet" role="status">${count(data.documents.length, "document")}, ${chunks.toLocaleString()} of ${count(data.chunks_max, "chunk")}</p>`}`;
+}
+
+function Search() {
+  const [{ found, error, isBusy }, setState] = useState({});
+  const submit = (event) => {
+    event.preventDefault();
+    setState({ isBusy: true });
+    post("/api/v1/memory/search", { query: event.target.elements.query.value }).then((found) => setState({ found }), (error) => setState({ error }));
+  };
+  const summary = found && (found.sources.length === 0
+    ? "Nothing matches."
+    : `${count(found.sources.length, "source")}, ${found.rerank_model ? `reranked by ${found.rerank_model}` : "by cosine similarity"}`);
+  return html`
+    <h2>Test search</h2>
+    <form class="inline" onSubmit=${submit}>
+      <input name="query" type="search" dir="auto" aria-label="Question" placeholder="Ask as you would in a chat" required />
+      <button disabled=${isBusy}>Search</button>
+    </form>
+    <${Problem} error=${error} />
+    <p class="quiet" role="status">${isBusy ? "Searching" : summary}</p>
+    <ol class="matches">${found?.sources.map((it) => html`<li>
+      <p>[${it.number}] <strong dir="auto">${it.document ?? "Pattern"}</strong> <span class="quiet">score ${it.score.toFixed(2)}</span></p>
+      <blockquote dir="auto">${it.text}</blockquote>
+    </li>`)}</ol>`;
+}
+
+const languageNames = new Intl.DisplayNames(["en"], { type: "language" });
+const choiceTitle = (type, value) => (type === "language" ? languageNames.of(value) : value[0].toUpperCase() + value.slice(1).replaceAll("_", " "));
+
+function Preferences() {
+  const [own, setOwn] = useState(null);
+  const [error, setError] = useState(null);
+  useEffect(() => {
+    act("GET", "/api/v1/preferences/own").then((response) => response.json()).then(setOwn, setError);
+  }, []);
+  const set = (change) => post("/api/v1/preferences/set", change).then(
+    (stored) => (setOwn((last) => ({ ...last, ...stored })), setError(null), true),
+    (error) => (setError(error), false),
+  );
+  const addNote = async (event) => {
+    event.preventDefault();
+    const form = event.target;
+    const key = form.elements.topic.value.trim().toLowerCase().replaceAll(/\s+/g, "_");
+    if (await set({ type: "custom", key, value: form.elements.choice.value.trim() })) form.reset();
+  };
+  const active = (type) => own.preferences.filter((it) => it.active && it.type === type);
+  return html`
+    <h2>Preferences</h2>
+    ${own && html`
+      <p class="quiet">${own.automatic ? "They apply to every chat with this API key." : "They apply to chats in which memory is on."}</p>
+      <div class="preferences">${Object.entries(PREFERENCE_TITLES).map(([type, title]) => html`<div>
+        <label for="preference-${type}">${title}</label>
+        <select id="preference-${type}" value=${active(type)[0]?.value ?? ""} onChange=${({ target }) => set({ type, value: target.value || null })}>
+          <option value="">No preference</option>
+          ${own.choices[type].map((value) => [choiceTitle(type, value), value]).sort().map(([title, value]) => html`<option value=${value}>${title}</option>`)}
+        </select>
+      </div>`)}</div>
+      <ul>${active("custom").map(({ type, key, value }) => html`<li class="row" key=${key}>
+        <div>${key.replaceAll("_", " ")}: <strong>${value}</strong></div>
+        <button aria-label="Remove ${key.replaceAll("_", " ")}" onClick=${() => set({ type, key, value: null })}>Remove</button>
+      </li>`)}</ul>
+      <form class="inline" onSubmit=${addNote}>
+        <input name="topic" aria-label="Topic of a note" placeholder="Topic: units" required />
+        <input name="choice" aria-label="Your choice, in at most three words" placeholder="Choice: metric" required />
+        <button>Add</button>
+      </form>`}
+    <${Problem} error=${error} />`;
+}
+
+export const Memory = () => html`<section>
+  <h1>Memory</h1>
+  <p>Turn on memory in a chat, and the model answers from your documents and cites them. Other users cannot see them.</p>
+  <${Documents} />
+  <${Search} />
+  <${Preferences} />
+</section>`;
