@@ -26,6 +26,10 @@ case $1/$2 in
   getting-started/* | prove-an-answer/*)
     install_model smollm2-135m-instruct
     ;;
+  chat-with-documents/*)
+    install_model smollm2-135m-instruct
+    python3 "$CHECKOUT/tests/docs/tiny_embedder.py" ~/embedder && bizra models import ~/embedder --name all-minilm
+    ;;
   share-a-gpu/server | second-machine/desktop)
     install_model qwen3.5:9b
     ;;
