@@ -117,8 +117,7 @@ fn check_model_file(path: &Path, key: &str, machine: &MachineResources) -> Docto
 pub(super) async fn check_embedding_model(config: &bizra_config::EmbeddingConfig) -> DoctorFinding {
     let check = "embedding";
     let Some(folder) = config.model.clone() else {
-        let text =
-            "pattern memory uses lexical similarity; set embedding.model for semantic search";
+        let text = "memory uses a pulled embedding model if there is one; to get one: bizra models pull all-minilm";
         return DoctorFinding::ok(check, text);
     };
     let remedy =
