@@ -52,6 +52,8 @@ function KeyForm({ existing, onCreated, onClose }) {
       fallback_model: fallback || null,
       allowed_members: members,
       never_external: form.has("never_external"),
+      memory: form.has("memory"),
+      preferences: form.has("preferences"),
     };
     if (date !== expiryDate) next.expires = date ? new Date(`${date}T23:59:59`).toISOString() : null;
     if (existing) await change("POST", `${existing.name}/terms`, next).then(onClose);
@@ -92,6 +94,8 @@ function KeyForm({ existing, onCreated, onClose }) {
           <input name="priority" type="number" min="1" max="10" placeholder="1" defaultValue=${terms.priority ?? ""} />
         <//>
       </div>
+      <${Checkbox} name="memory" defaultChecked=${terms.memory}>Answer every chat from its documents and preferences<//>
+      <${Checkbox} name="preferences" defaultChecked=${terms.preferences}>Apply its preferences to every chat<//>
       <${Checkbox} name="never_external" defaultChecked=${terms.never_external}>Never send its prompts to an external backend, such as a cloud provider<//>
       <${Checkbox} checked=${members !== null} onChange=${() => setMembers(members ? null : [])}>Send its prompts only to selected members of the federation<//>
       ${members && html`<div class="choices nested">
