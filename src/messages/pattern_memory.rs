@@ -144,6 +144,14 @@ pub enum PatternMemoryError {
         "documents need an embedding model on this machine; to install one, run: bizra models pull all-minilm"
     )]
     NoEmbeddingModel,
+    /// An embedding or rerank model failed.
+    #[error("the model {model} failed: {reason}")]
+    Model {
+        /// Name of the model.
+        model: String,
+        /// Cause, which may name files of this machine.
+        reason: String,
+    },
     /// A document cannot be searched, because the model that embedded it is gone.
     #[error(
         "the document {document} was embedded with {model}, which has been removed or replaced; add the document again, \

@@ -26,7 +26,7 @@ header = json.dumps(header).encode()
 (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + data)
 config = {
     "architectures": ["BertModel"], "model_type": "bert", "hidden_act": "gelu", "hidden_size": WIDTH, "intermediate_size": WIDTH,
-    "layer_norm_eps": 1e-12, "max_position_embeddings": POSITIONS, "num_attention_heads": 2, "num_hidden_layers": 1,
+    "layer_norm_eps": 0.1, "max_position_embeddings": POSITIONS, "num_attention_heads": 2, "num_hidden_layers": 1,
     "type_vocab_size": 2, "vocab_size": len(VOCABULARY),
 }
 tokenizer = {

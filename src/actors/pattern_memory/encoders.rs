@@ -145,6 +145,6 @@ impl InstalledEncoder {
     }
 
     pub(super) fn failure(&self, reason: impl std::fmt::Display) -> PatternMemoryError {
-        unavailable_error(format!("the model {} failed: {reason}", self.model.name))
+        PatternMemoryError::Model { model: self.model.name.clone(), reason: reason.to_string() }
     }
 }

@@ -24,13 +24,13 @@ pub(super) fn to_api_error(error: &PatternError, json_path: &str) -> ApiError {
         | PatternError::FeedbackNumber
         | PatternError::TooLarge { .. }
         | PatternError::DocumentName
-        | PatternError::DocumentSize { .. }
         | PatternError::Json(_) => ApiError::bad_request(code, text),
         PatternError::Signature => ApiError::forbidden(code, text),
         PatternError::Embedders { .. } | PatternError::Stale { .. } => {
             ApiError::new(StatusCode::CONFLICT, code, text)
         }
         // These errors do not refer to a request field.
+        PatternError::DocumentSize { .. } => return ApiError::bad_request(code, text),
         PatternError::Unknown(_) => return ApiError::new(StatusCode::NOT_FOUND, code, text),
         PatternError::Full { .. }
         | PatternError::DocumentsFull { .. }
@@ -66,6 +66,10 @@ impl From<PatternMemoryError> for ApiError {
             }
             PatternMemoryError::EmbeddingModelChanged { .. } => {
                 Self::new(StatusCode::CONFLICT, "EMBEDDING_MODEL_CHANGED", error.to_string())
+            }
+            PatternMemoryError::Model { model, reason } => {
+                let text = format!("the model {model} failed; the node's log has the reason");
+                Self::unavailable("PATTERNS_UNAVAILABLE", text).with_log_reason(reason)
             }
             PatternMemoryError::DiskFull(reason) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", reason)

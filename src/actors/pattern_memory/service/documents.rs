@@ -28,6 +28,10 @@ use crate::messages::pattern_memory::{
 /// Number of chunks per embedding request. Small, so that other users' searches get their turn during a long document.
 const CHUNKS_PER_BATCH: usize = 8;
 
+/// Distance below the best rerank score from which a match is dropped, in logits: odds 22,000 times lower. Rerankers
+/// that return probabilities never reach it.
+const RERANK_GAP_MAX: f32 = 10.0;
+
 /// Dependencies and limits for documents. The default has no models, and so accepts no documents.
 #[derive(Clone, Debug, Default)]
 pub struct DocumentDeps {
@@ -143,6 +147,8 @@ impl PatternService {
                 Ok(scores) => {
                     sources.iter_mut().zip(scores).for_each(|(source, score)| source.score = score);
                     sources.sort_by(|a, b| b.score.total_cmp(&a.score));
+                    let best = sources[0].score;
+                    sources.retain(|it| best - it.score <= RERANK_GAP_MAX);
                     result.rerank_model = Some(reranker.model.name.clone());
                 }
                 Err(error) => warn!(%error, "sources keep the order of their similarity"),
