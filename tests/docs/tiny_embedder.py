@@ -1,4 +1,4 @@
-"""Writes a stand-in for an embedding model to a new directory: a BERT that gives every text the same vector."""
+"""Writes a stand-in for an embedding model to a new directory: a BERT that knows no words, and so finds all texts similar."""
 
 import json
 import math
@@ -16,9 +16,9 @@ shapes |= {f"encoder.layer.0.{name}.{part}": shape for name in LINEAR for part, 
 shapes |= {f"{name}.LayerNorm.{part}": [WIDTH] for name in NORMS for part in ["weight", "bias"]}
 header, data = {}, b""
 for name, shape in shapes.items():
-    ones = struct.pack("<f", 1) * math.prod(shape)
-    header[name] = {"dtype": "F32", "shape": shape, "data_offsets": [len(data), len(data) + len(ones)]}
-    data += ones
+    values = b"".join(struct.pack("<f", math.sin(at) / 4) for at in range(math.prod(shape)))
+    header[name] = {"dtype": "F32", "shape": shape, "data_offsets": [len(data), len(data) + len(values)]}
+    data += values
 
 folder = pathlib.Path(sys.argv[1])
 folder.mkdir()
@@ -26,7 +26,7 @@ header = json.dumps(header).encode()
 (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + data)
 config = {
     "architectures": ["BertModel"], "model_type": "bert", "hidden_act": "gelu", "hidden_size": WIDTH, "intermediate_size": WIDTH,
-    "layer_norm_eps": 0.1, "max_position_embeddings": POSITIONS, "num_attention_heads": 2, "num_hidden_layers": 1,
+    "layer_norm_eps": 1e-12, "max_position_embeddings": POSITIONS, "num_attention_heads": 2, "num_hidden_layers": 1,
     "type_vocab_size": 2, "vocab_size": len(VOCABULARY),
 }
 tokenizer = {
