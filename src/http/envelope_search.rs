@@ -44,6 +44,9 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Prefixes of the compatible APIs' response ids. Without one, 32 hex digits may be a hash in an answer's text.
 const RESPONSE_ID_PREFIXES: [&str; 4] = ["chatcmpl-", "cmpl-", "resp_", "msg_"];
 
+/// Largest cursor: the largest integer that every JSON parser reads exactly.
+const CURSOR_MAX: u64 = (1 << 53) - 1;
+
 /// Query parameters of a search.
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -67,11 +70,16 @@ impl SearchQuery {
             let error = format!("the search text must have at most {QUERY_CHARS_MAX} characters");
             return Err(ApiError::bad_request("OUT_OF_RANGE", error).with_details("q"));
         }
+        let before = self.before.unwrap_or(CURSOR_MAX);
+        if before > CURSOR_MAX {
+            let error = format!("before must be at most {CURSOR_MAX}");
+            return Err(ApiError::bad_request("OUT_OF_RANGE", error).with_details("before"));
+        }
         let is_response_id = RESPONSE_ID_PREFIXES.iter().any(|it| text.starts_with(it));
         let id = EnvelopeId::from_response_id(&text).filter(|_| is_response_id);
         let text = id.map_or(text, |id| id.to_string());
         let limit = validate_page_size(self.limit, PAGE_MAX)?;
-        Ok(EnvelopeSearch { scope, text, before: self.before.unwrap_or(u64::MAX), limit })
+        Ok(EnvelopeSearch { scope, text, before, limit })
     }
 }
 

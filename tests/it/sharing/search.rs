@@ -101,7 +101,9 @@ async fn a_long_search_stops_and_continues_at_its_cursor() {
     let rest = search(&team.owner, &format!("{ALL}?q=needle&before={next}")).await;
     assert_eq!(rest, (json!(["Needle"]), Value::Null));
 
-    for query in ["limit=0".to_owned(), "before=x".to_owned(), format!("q={}", "a".repeat(201))] {
+    for query in
+        ["limit=0".to_owned(), format!("before={}", 1_u64 << 53), format!("q={}", "a".repeat(201))]
+    {
         assert_eq!(team.owner.get(&format!("{ALL}?{query}")).await.0, 400, "{query}");
     }
 }
