@@ -307,7 +307,7 @@ impl MonitoredSeries {
         since_ms: u64,
     ) -> AnomalyAlert {
         let (terms, name) = (signal.alert_spec(), self.name.as_deref().unwrap_or(subject));
-        let [summary, innocent, remedy] = terms.templates.map(|text| {
+        let [summary, innocent, _] = terms.templates.map(|text| {
             let [value, usual] = [self.detector.value, self.detector.baseline].map(terms.unit);
             text.replace("{value}", &value).replace("{usual}", &usual).replace("{subject}", name)
         });
@@ -319,7 +319,7 @@ impl MonitoredSeries {
             severity: terms.severity,
             summary: append_note(summary, self.note.as_deref()),
             innocent,
-            remedy,
+            remedy: signal.remedy(subject),
             link: format!("/#{}", terms.view),
             rule: terms.describe_rule(),
             evidence: self.recent.clone().into(),

@@ -122,6 +122,27 @@ impl MonitoredMetric {
         self.alert_spec().rule
     }
 
+    /// Returns the advice for an alert about `subject`: an actor, a backend, an account or a member's node id. Its
+    /// commands can be run as they are.
+    pub(crate) fn remedy(self, subject: &str) -> String {
+        let key = subject.strip_prefix("key:");
+        let template = match self {
+            // Engines are named ACTOR:MODEL. The node's own process is not an actor.
+            Self::Memory if !subject.contains(':') => {
+                "If usage keeps growing, restart the node before the system runs out of memory."
+            }
+            Self::Flood if key.is_none() => {
+                "bizra usage shows who sends the requests; give that client an API key with a rate limit."
+            }
+            Self::Stall if subject.starts_with("peer-") => {
+                "If no tokens arrive, contact the owner of that member; bizra peers --json shows its backend name."
+            }
+            _ => self.alert_spec().templates[2],
+        };
+        let text = template.replace("{key}", key.unwrap_or_default());
+        text.replace("{short_id}", &format!("{subject:.8}")).replace("{id}", subject)
+    }
+
     #[rustfmt::skip]
     pub(crate) fn alert_spec(self) -> MetricAlertSpec {
         use AnomalyCondition::{Burst, Fall, Limit, Rise, FailureRatio, Silence};
@@ -146,7 +167,7 @@ impl MonitoredMetric {
             Self::Memory => terms(Rise { factor: 1.5, floor: 3e8 }, Warning, format_megabytes, "actors", [
                 "{subject} uses {value} of memory; the baseline is up to {usual}.",
                 "Conversations have become longer.",
-                "If usage keeps growing, restart it before the system runs out of memory: bizra actors stop NAME",
+                "If usage keeps growing, restart it before the system runs out of memory: bizra actors stop {id}",
             ]),
             Self::OpenFiles => terms(Limit(0.8, 3), Warning, format_percent, "health", [
                 "The node uses {value} of its open file limit.",
@@ -171,7 +192,7 @@ impl MonitoredMetric {
             Self::Equivocation => terms(Limit(1.0, 1), Critical, format_number, "machines", [
                 "The key of {subject} signed two conflicting votes. This node no longer trusts it.",
                 "Its disk was cloned, and both copies ran.",
-                "bizra vote --json shows the evidence; bizra vote expel NAME removes the validator.",
+                "bizra federation vote --json shows the evidence; bizra federation vote expel {id} removes the validator.",
             ]),
             Self::ForeignAnswers => terms(Limit(0.2, 1), Warning, format_percent, "machines", [
                 "Answers from {subject} do not match the model that it claims to run. Each mismatch lowers its reputation.",
@@ -186,17 +207,17 @@ impl MonitoredMetric {
             Self::NoQuorum => terms(Limit(1.0, 6), Warning, format_number, "machines", [
                 "Too few validators are reachable for a quorum, so the federation cannot reach consensus.",
                 "Some validators are asleep.",
-                "bizra vote shows which validators are offline.",
+                "bizra federation vote shows which validators are offline.",
             ]),
             Self::LateRounds => terms(FailureRatio(0.4), Notice, format_percent, "machines", [
                 "Blocks often need more than one consensus round.",
                 "A validator is offline or has a slow disk.",
-                "bizra vote shows which validators are lagging.",
+                "bizra federation vote shows which validators are lagging.",
             ]),
             Self::Flood => terms(Rise { factor: 4.0, floor: 30.0 }, Notice, format_number, "usage", [
                 "{subject} sent {value} requests in one sampling interval; the baseline is up to {usual}.",
                 "A client started a batch job.",
-                "Rate-limit the API key: bizra keys change NAME --requests-per-minute N",
+                "Rate-limit the API key: bizra keys change {key} --requests-per-minute 60",
             ]),
             Self::Abandoned => terms(FailureRatio(0.5), Notice, format_percent, "usage", [
                 "{subject} cancels {value} of its requests before the response, which wastes inference time.",
@@ -206,7 +227,7 @@ impl MonitoredMetric {
             Self::Stall => terms(Rise { factor: 3.0, floor: 12.0 }, Warning, format_number, "actors", [
                 "{subject} has pending requests but has finished none for {value} sampling intervals.",
                 "One answer is very long.",
-                "If no tokens arrive, restart the engine (bizra actors stop NAME) or the model server.",
+                "If no tokens arrive, restart the backend (bizra actors stop {id}) or its model server.",
             ]),
             Self::BackendFailures => terms(FailureRatio(0.2), Warning, format_percent, "models", [
                 "{subject} fails {value} of its requests; the baseline is {usual}.",
@@ -261,12 +282,12 @@ impl MonitoredMetric {
             Self::TakesMore => terms(Limit(10.0, 3), Notice, format_number, "usage", [
                 "{subject} has models of its own but has consumed at least {value} times as many tokens as it served.",
                 "No local client requests its models, or the imbalance is agreed.",
-                "bizra pool balance shows the signed totals; bizra keys create NAME --member NODE sets a budget.",
+                "bizra federation pool balance shows the signed totals; bizra keys create member-{short_id} --member {id} --tokens-per-day 100000 sets a budget.",
             ]),
             Self::Declines => terms(FailureRatio(0.7), Notice, format_percent, "usage", [
                 "{subject} declines {value} of this node's prompts while sending its own here.",
                 "The peer is busy with its own users.",
-                "Contact the peer's owner, or set a budget: bizra keys create NAME --member NODE",
+                "Contact the peer's owner, or set a budget: bizra keys create member-{short_id} --member {id} --tokens-per-day 100000",
             ]),
             Self::FeedbackBurst => terms(Burst(8.0), Notice, format_number, "health", [
                 "Pattern {subject} received {value} votes within minutes. Keys are free to create, so one party may have cast them all.",
@@ -304,6 +325,30 @@ impl MetricAlertSpec {
             AnomalyCondition::Silence(least) => {
                 format!("zero for 6 samples, after an average of {least} or more for 60 samples")
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::MonitoredMetric::*;
+
+    #[test]
+    fn advice_names_the_subject_of_its_alert() {
+        let id = "31041fe4f249bbfdce911b96597e5d43";
+        for (metric, subject, part) in [
+            (Memory, "edge:qwen3.5:9b", "bizra actors stop edge:qwen3.5:9b"),
+            (Memory, "The node", "restart the node"),
+            (Stall, "ollama", "(bizra actors stop ollama)"),
+            (Stall, "peer-3", "contact the owner"),
+            (Flood, "key:alice", "bizra keys change alice --requests-per-minute 60"),
+            (Flood, "All callers", "bizra usage"),
+            (Equivocation, id, &format!("vote expel {id} ")),
+            (TakesMore, id, &format!("create member-31041fe4 --member {id} ")),
+            (Declines, id, &format!("create member-31041fe4 --member {id} ")),
+        ] {
+            let remedy = metric.remedy(subject);
+            assert!(remedy.contains(part) && !remedy.contains('{'), "{remedy}");
         }
     }
 }

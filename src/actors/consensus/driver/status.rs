@@ -25,9 +25,9 @@ impl ConsensusDriver {
             }
         }
         let summary = if self.persisted.genesis.is_some() || !drafts.is_empty() {
-            "This node decides alone until its owner and enough founders have signed; bizra genesis shows who has."
+            "This node decides alone until its owner and enough founders have signed; bizra federation genesis shows who has."
         } else {
-            "This node decides alone, and no fault is tolerated. To start consensus with other nodes, run: bizra genesis found NAME"
+            "This node decides alone, and no fault is tolerated. To start consensus with other nodes, run: bizra federation genesis found NAME"
         };
         let alone = ChainStatus {
             summary: summary.to_owned(),
@@ -96,7 +96,7 @@ impl ConsensusDriver {
         let (count, present) =
             (validators.len(), validators.iter().filter(|it| it.height.is_some()).count());
         let mut sentences = vec![match max_faulty_validators(count) {
-            _ if count < 2 => return "Too few validators are left, so this node decides alone. To found a new federation, first run: bizra leave".to_owned(),
+            _ if count < 2 => return "Too few validators are left, so this node decides alone. To found a new federation, first run: bizra federation leave".to_owned(),
             0 => format!("{count} validators decide. With fewer than four no fault is tolerated: each of them is needed."),
             tolerated => format!("{count} validators decide; {tolerated} of them may be faulty or offline."),
         }];
@@ -113,14 +113,18 @@ impl ConsensusDriver {
         }
         for outsider in self.outsiders.iter().filter_map(|key| state.validator(key)) {
             sentences.push(format!(
-                "{outsider} has not signed this genesis document; run bizra genesis on that node. If it follows a different one, it must leave and join again."
+                "{outsider} has not signed this genesis document; run bizra federation genesis on that node. If it follows a different one, it must leave and join again."
             ));
         }
         if !validators.iter().any(|it| it.is_self) {
-            sentences.push(
-                "This node has no vote until more than half of the validators run: bizra vote admit NAME"
-                    .to_owned(),
-            );
+            let members = self.actor.members_as_validators();
+            let own = members.iter().find(|it| Some(it.key) == self.own_public_key());
+            let command =
+                own.map(|it| format!(": bizra federation vote admit {}", it.identity.node_id()));
+            sentences.push(format!(
+                "This node has no vote until more than half of the validators admit it{}",
+                command.as_deref().unwrap_or(".")
+            ));
         }
         if let Some(reason) = self.replica.as_ref().and_then(|replica| replica.abstention_reason())
         {
@@ -131,7 +135,7 @@ impl ConsensusDriver {
             sentences.push(format!("This node's transparency log is not witnessed: {reason}."));
         }
         if self.actor.gates.constitution().digest() != state.constitution {
-            sentences.push("This node's constitution differs from the federation's, so it cannot propose patterns; see: bizra vote constitution".to_owned());
+            sentences.push("This node's constitution differs from the federation's, so it cannot propose patterns; see: bizra federation vote constitution".to_owned());
         }
         sentences.join(" ")
     }
