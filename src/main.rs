@@ -2,22 +2,26 @@
 
 use std::cell::Cell;
 use std::fs::File;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, IsTerminal, Read, Write};
 use std::path::Path;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use bizra_config::{Config, ConfigValueSources};
+use bizra_config::{Config, ConfigValueSources, LogFormat};
+use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::passphrase::Passphrase;
 use bizra_engine::threads;
 use bizra_omega::http::question::print_reconstructed_model_inputs;
 use bizra_omega::logging;
-use bizra_omega::node::{self, StartError};
+use bizra_omega::messages::addr::Deadline;
+use bizra_omega::node::{self, Node, StartError};
 use bizra_os::open_files;
 use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
 use bizra_terminal::fetch::resolve_startup_model;
-use bizra_terminal::passphrase;
+use bizra_terminal::{passphrase, printable};
 use clap::Parser;
+use futures_util::FutureExt;
 use sd_notify::{NotifyState, watchdog_enabled};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Interval, interval};
@@ -31,6 +35,12 @@ const EXIT_USAGE: u8 = 2;
 
 /// Minimum interval between systemd watchdog notifications.
 const WATCHDOG_INTERVAL_MIN: Duration = Duration::from_millis(10);
+
+/// Interval between checks whether the self-signed certificate of `http.lan` needs renewal.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Time to wait for the backends' models at startup, after which the addresses are reported without a model.
+const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
     if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
@@ -142,6 +152,11 @@ async fn run(
         Ok(signals) => signals,
         Err(error) => return report_failure(&error.to_string()),
     };
+    let hints = usage_hints(&config);
+    // The log filter also silences the table.
+    let is_for_people = std::io::stderr().is_terminal()
+        && config.log.format != LogFormat::Json
+        && tracing::enabled!(tracing::Level::INFO);
     let started = tokio::select! {
         started = node::start_with_passphrase(config, passphrase) => started,
         _ = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => return ExitCode::SUCCESS,
@@ -154,8 +169,13 @@ async fn run(
     // Notify at twice the required rate; a zero interval would panic.
     let mut watchdog =
         watchdog_enabled().map(|wait| interval((wait / 2).max(WATCHDOG_INTERVAL_MIN)));
+    let mut renewal = interval(CERTIFICATE_CHECK_INTERVAL);
+    // Part of the loop, so that a slow model server does not delay signals.
+    let mut announcing = pin!(announce(&node, hints, is_for_people).fuse());
     loop {
         tokio::select! {
+            () = &mut announcing => {}
+            _ = renewal.tick() => node.renew_certificate(),
             exit = node.wait_for_exit() => {
                 node.shutdown().await;
                 return report_failure(&exit.reason);
@@ -178,6 +198,39 @@ async fn run(
             warn!(signal = name, "signal received during shutdown: stopping immediately, in-flight work is lost");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// Returns labelled commands to try next.
+fn usage_hints(config: &Config) -> Vec<(&'static str, String)> {
+    let data_dir = &config.node.data_dir;
+    let bizra = match std::env::home_dir().is_some_and(|home| home.join(".bizra") == *data_dir) {
+        true => "bizra".to_owned(),
+        false => format!("bizra --data-dir {}", data_dir.display()),
+    };
+    let mut hints = vec![("Chat", format!("{bizra} run"))];
+    if config.http.lan {
+        hints.push(("API keys", format!("other machines need one: {bizra} keys create alice")));
+    }
+    hints
+}
+
+/// Reports the node's addresses and default model: as a table on standard error if `is_for_people`, otherwise in the log.
+async fn announce(node: &Node, hints: Vec<(&'static str, String)>, is_for_people: bool) {
+    let models = node.handles().inference.models(Deadline::after(MODEL_LIST_TIMEOUT)).await;
+    let mut models = models.unwrap_or_default();
+    models.retain(|it| it.is_available && it.forms.contains(&InferenceRequestKind::Chat));
+    let model = models.iter().min_by_key(|it| it.is_demo).map(|it| match it.is_demo {
+        true => format!("{} (a toy; bizra doctor recommends a real model)", it.name),
+        false => printable::escape_line(&it.name),
+    });
+    let model = model.map(|name| ("Model", name));
+    let lines = model.into_iter().chain(node.connection_summary()).chain(hints);
+    if is_for_people {
+        let table: String = lines.map(|(label, text)| format!("  {label:<13}{text}\n")).collect();
+        let _ = write!(std::io::stderr().lock(), "\n{table}\n");
+    } else {
+        lines.for_each(|(label, text)| info!("{label}: {text}"));
     }
 }
 

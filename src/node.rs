@@ -58,6 +58,7 @@ use crate::supervisor::{ChildSpec, RootSupervisor, RootSupervisorExit};
 
 mod embedder;
 mod keys;
+mod lan;
 mod listener;
 mod patterns;
 mod plan;
@@ -483,6 +484,16 @@ impl Node {
     /// Returns the address that the HTTP server listens on.
     pub fn address(&self) -> SocketAddr {
         self.http_listener.address
+    }
+
+    /// Returns labelled lines that tell a user how to connect: URLs and, with `http.lan`, the certificate's fingerprint.
+    pub fn connection_summary(&self) -> Vec<(&'static str, String)> {
+        self.http_listener.connection_summary()
+    }
+
+    /// Renews the self-signed certificate of `http.lan` if it nears its expiry. Call it at least once a day.
+    pub fn renew_certificate(&self) {
+        self.http_listener.renew_certificate();
     }
 
     /// Returns the node's database. An actor sees data written directly through this handle only after the actor restarts.

@@ -12,19 +12,21 @@ use std::{fmt, io};
 
 use axum::Router;
 use axum::body::Body;
+use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
-use hyper::Request;
 use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
-use hyper::header::EXPECT;
+use hyper::header::{EXPECT, HOST};
+use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
+use hyper::{Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_io_timeout::TimeoutWriter;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -57,6 +59,18 @@ const DISCARD_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of hyper's buffer per connection. It exceeds the header size limit, so that oversized headers still get
 /// a proper error response.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
+
+/// First byte of a TLS connection: the record type of a handshake (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// Handling of plain HTTP connections to a server that uses TLS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlainHttpPolicy {
+    /// They fail the TLS handshake.
+    Close,
+    /// Those from this machine are served, and all others are referred to HTTPS.
+    ServeLoopback,
+}
 
 /// Remote address of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,7 +173,7 @@ struct ServerInner {
     readiness: ServerShutdownState,
     permits: Arc<Semaphore>,
     peers: PerClientConnectionLimiter,
-    tls: OnceLock<ReloadableTlsConfig>,
+    tls: OnceLock<(ReloadableTlsConfig, PlainHttpPolicy)>,
     connections: TaskTracker,
     /// Shutdown signal for connections: the first change of the value requests a graceful close, the second forces it.
     shutdown_stage: watch::Sender<u64>,
@@ -212,9 +226,9 @@ impl HttpServer {
     }
 
     /// Enables TLS. Call it once, before the first [`HttpServer::spawn_accept_loops`].
-    pub fn use_tls(&self, tls: ReloadableTlsConfig) {
+    pub fn use_tls(&self, tls: ReloadableTlsConfig, plain: PlainHttpPolicy) {
         // Later calls are ignored.
-        let _ = self.0.tls.set(tls);
+        let _ = self.0.tls.set((tls, plain));
     }
 
     /// Starts the accept loops. Must be called within a Tokio runtime.
@@ -321,11 +335,24 @@ impl ServerInner {
         let serving: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>> = match self.tls.get()
         {
             None => Box::pin(serve_http_connection(stream, peer, app, limits, place)),
-            Some(tls) => {
-                let greeting = timeout(limits.header_timeout, tls.acceptor().accept(stream));
-                let limits = limits.clone();
+            Some((tls, plain)) => {
+                let (acceptor, plain, limits) = (tls.acceptor(), *plain, limits.clone());
                 Box::pin(async move {
-                    match greeting.await {
+                    let deadline = Instant::now() + limits.header_timeout;
+                    if plain == PlainHttpPolicy::ServeLoopback {
+                        let mut first = [0];
+                        let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else {
+                            return Ok(());
+                        };
+                        if first != [TLS_HANDSHAKE] {
+                            let app = match peer.0.ip().to_canonical().is_loopback() {
+                                true => app,
+                                false => Router::new().fallback(refer_to_https),
+                            };
+                            return serve_http_connection(stream, peer, app, &limits, place).await;
+                        }
+                    }
+                    match timeout_at(deadline, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => {
                             serve_http_connection(stream, peer, app, &limits, place).await
                         }
@@ -352,6 +379,20 @@ impl ServerInner {
             let _ = stream.try_write(TOO_MANY_CONNECTIONS);
         }
         self.metrics.record_connection_refused();
+    }
+}
+
+/// Answers a plain HTTP request from another machine. A browser, which assumes `http://` for a typed address, is
+/// redirected. An API client gets an error instead, since it would follow a redirect and keep sending its key in the clear.
+async fn refer_to_https(request: Request<Body>) -> Response {
+    let host = request.headers().get(HOST).and_then(|it| Authority::try_from(it.as_bytes()).ok());
+    match host.filter(|_| request.uri().path() == "/") {
+        Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),
+        None => {
+            let error = "this node serves other machines only over TLS; use an https:// URL";
+            let body = serde_json::json!({ "error": error, "code": "TLS_REQUIRED" });
+            (StatusCode::BAD_REQUEST, axum::Json(body)).into_response()
+        }
     }
 }
 

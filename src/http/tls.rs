@@ -84,7 +84,8 @@ struct TlsInner {
 #[derive(Debug)]
 struct LoadedCertificate {
     config: Arc<ServerConfig>,
-    fingerprint: String,
+    /// First certificate of the chain, in DER.
+    leaf: Vec<u8>,
 }
 
 impl ReloadableTlsConfig {
@@ -109,7 +110,12 @@ impl ReloadableTlsConfig {
 
     /// Returns the fingerprint of the current certificate.
     pub fn fingerprint(&self) -> String {
-        self.0.loaded.load().fingerprint.clone()
+        certificate_fingerprint(&self.0.loaded.load().leaf)
+    }
+
+    /// Returns the current certificate in DER, without the rest of its chain.
+    pub fn certificate(&self) -> Vec<u8> {
+        self.0.loaded.load().leaf.clone()
     }
 
     pub(super) fn acceptor(&self) -> TlsAcceptor {
@@ -120,7 +126,7 @@ impl ReloadableTlsConfig {
 /// Loads the files into a server config: TLS 1.2 and 1.3, HTTP/1.1 only, no client certificates, no early data.
 fn load_certificate(certificate: &Path, key: &Path) -> Result<LoadedCertificate, TlsError> {
     let chain = read_certificate_chain(certificate)?;
-    let fingerprint = chain.first().map(|first| certificate_fingerprint(first)).unwrap_or_default();
+    let leaf = chain.first().map(|first| first.to_vec()).unwrap_or_default();
     let key = read_key(key)?;
     let unusable = |error: rustls::Error| TlsError::Unusable {
         path: certificate.to_owned(),
@@ -134,7 +140,7 @@ fn load_certificate(certificate: &Path, key: &Path) -> Result<LoadedCertificate,
         .with_single_cert(chain, key)
         .map_err(unusable)?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(LoadedCertificate { config: Arc::new(config), fingerprint })
+    Ok(LoadedCertificate { config: Arc::new(config), leaf })
 }
 
 fn read_certificate_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 
 use bizra_config::{AuthMode, Config};
 use bizra_domain::embedding::EmbedderId;
-use bizra_store::address_file::ListenAddressFileGuard;
+use bizra_os::clock;
+use bizra_store::address_file::{ListenAddressFileGuard, local_client_url};
+use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -15,12 +17,13 @@ use crate::http::auth::{BearerToken, TokenAuthPolicy};
 use crate::http::limits::HttpLimits;
 use crate::http::origin::OriginAllowlist;
 use crate::http::router::router;
-use crate::http::server::{HttpServer, ServerShutdownState};
+use crate::http::server::{HttpServer, PlainHttpPolicy, ServerShutdownState};
 use crate::http::tls::ReloadableTlsConfig;
 use crate::http::token;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
 use crate::node::StartError;
+use crate::node::lan::{LanCertificate, LanNames};
 use crate::node::plan::ChildSpecBuilder;
 use crate::supervisor::ChildSpec;
 
@@ -32,20 +35,31 @@ pub(super) struct BoundListener {
     ollama_listener: Option<TcpListener>,
     address: SocketAddr,
     tls: Option<ReloadableTlsConfig>,
+    lan: Option<LanNames>,
+    self_signed: Option<LanCertificate>,
     token: BearerToken,
     origins: OriginAllowlist,
 }
 
 impl BoundListener {
-    /// Loads the API token and binds the sockets. The caller must hold the data directory lock.
+    /// Loads the API token and binds the sockets. With `http.lan` and without `tls`, uses a self-signed certificate. The
+    /// caller must hold the data directory lock.
     pub(super) async fn bind(
         config: &Config,
-        tls: Option<ReloadableTlsConfig>,
+        mut tls: Option<ReloadableTlsConfig>,
     ) -> Result<Self, StartError> {
         let token = token::read_or_create_token(&config.node.data_dir)?;
-        let origins = OriginAllowlist::new(&config.http.hosts, &config.http.origins)?;
+        let lan = config.http.lan.then(|| LanNames::detect(&config.http));
+        let hosts = [&config.http.hosts[..], lan.as_ref().map_or(&[], |it| &it.hosts)].concat();
+        let origins = OriginAllowlist::new(&hosts, &config.http.origins)?;
+        let self_signed = lan.as_ref().filter(|_| tls.is_none());
+        let self_signed = self_signed.map(|it| LanCertificate::new(&config.node.data_dir, it));
+        if let Some(certificate) = &self_signed {
+            certificate.renew_if_needed(clock::now_unsigned_ms() / 1000)?;
+            tls = Some(certificate.load()?);
+        }
         let bind = async |port| {
-            let address = SocketAddr::new(config.http.host, port);
+            let address = SocketAddr::new(config.http.listen_ip(), port);
             let bound = TcpListener::bind(address).await;
             bound.map_err(|source| StartError::Bind { address, source })
         };
@@ -54,9 +68,18 @@ impl BoundListener {
             0 => None,
             port => Some(bind(port).await?),
         };
-        let address = SocketAddr::new(config.http.host, config.http.port);
+        let address = SocketAddr::new(config.http.listen_ip(), config.http.port);
         let address = listener.local_addr().unwrap_or(address);
-        Ok(Self { listener, ollama_listener: second, address, tls, token, origins })
+        Ok(Self {
+            listener,
+            ollama_listener: second,
+            address,
+            tls,
+            lan,
+            self_signed,
+            token,
+            origins,
+        })
     }
 
     /// Returns the child spec of the HTTP actor, and the node's handle to the listener.
@@ -69,7 +92,16 @@ impl BoundListener {
         started: Instant,
         embedder: EmbedderId,
     ) -> (ChildSpec, RunningListener) {
-        let Self { listener, ollama_listener: second, address, tls, token, origins } = self;
+        let Self {
+            listener,
+            ollama_listener: second,
+            address,
+            tls,
+            lan,
+            self_signed,
+            token,
+            origins,
+        } = self;
         let data_dir = config.node.data_dir.clone();
         let address_file = ListenAddressFileGuard::new(&data_dir, address);
         let readiness = ServerShutdownState::default();
@@ -94,11 +126,15 @@ impl BoundListener {
             readiness.clone(),
         );
         if let Some(tls) = &tls {
-            server.use_tls(tls.clone());
+            let plain = match lan {
+                Some(_) => PlainHttpPolicy::ServeLoopback,
+                None => PlainHttpPolicy::Close,
+            };
+            server.use_tls(tls.clone(), plain);
         }
         let (child, _) =
             plan.actor_spec(http::NAME, move || http::HttpActor { server: server.clone() });
-        (child, RunningListener { address_file, address, readiness, tls })
+        (child, RunningListener { address_file, address, readiness, tls, lan, self_signed })
     }
 }
 
@@ -110,28 +146,57 @@ pub(super) struct RunningListener {
     pub(super) address: SocketAddr,
     readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
+    /// Names of this machine, if `http.lan` is set.
+    lan: Option<LanNames>,
+    self_signed: Option<LanCertificate>,
 }
 
 impl RunningListener {
     /// Writes the address file that local clients use to find the node.
     pub(super) fn write_address_file(&self) {
         self.address_file
-            .write_url_and_fingerprint(self.tls.as_ref().map(ReloadableTlsConfig::fingerprint));
+            .write_url_and_fingerprint(self.local_tls().map(ReloadableTlsConfig::fingerprint));
     }
 
-    /// Logs the node's id, address and usage hints at startup.
+    /// Returns the TLS settings for clients on this machine; `None` if they use plain HTTP, which spares them trusting a
+    /// self-signed certificate.
+    fn local_tls(&self) -> Option<&ReloadableTlsConfig> {
+        self.tls.as_ref().filter(|_| self.lan.is_none() || !self.address.ip().is_unspecified())
+    }
+
+    /// Returns labelled lines that tell a user how to connect.
+    pub(super) fn connection_summary(&self) -> Vec<(&'static str, String)> {
+        let url = local_client_url(self.address, self.local_tls().is_some());
+        let mut lines = vec![("Web UI", url.clone()), ("OpenAI API", url + "/v1")];
+        let Some((lan, tls)) = self.lan.as_ref().zip(self.tls.as_ref()) else { return lines };
+        let port = self.address.port();
+        let by_address = lan.addresses.iter().map(|ip| SocketAddr::new(*ip, port).to_string());
+        let by_name = lan.hosts.first().map(|host| format!("{host}:{port}"));
+        lines.extend(by_address.chain(by_name).map(|it| ("Network", format!("https://{it}"))));
+        lines.extend(
+            self.self_signed.as_ref().map(|it| ("Certificate", it.path().display().to_string())),
+        );
+        // As browsers and `openssl x509 -fingerprint -sha256` show it.
+        let digest = Sha256::digest(tls.certificate());
+        let pairs: Vec<_> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
+        lines.push(("SHA-256", pairs.join(":")));
+        lines
+    }
+
+    /// Renews the self-signed certificate, if there is one and it nears its expiry.
+    pub(super) fn renew_certificate(&self) {
+        let now_s = clock::now_unsigned_ms() / 1000;
+        match self.self_signed.as_ref().map(|it| it.renew_if_needed(now_s)) {
+            Some(Ok(true)) => self.reload_tls(),
+            Some(Err(error)) => error!(%error, "failed to renew the TLS certificate"),
+            Some(Ok(false)) | None => {}
+        }
+    }
+
+    /// Logs the node's id and address at startup.
     pub(super) fn log_start(&self, config: &Config, node: &str) {
         let (data_dir, tls) = (config.node.data_dir.display(), self.tls.is_some());
         info!(address = %self.address, tls, node, %data_dir, "the node is up");
-        let scheme = if tls { "https" } else { "http" };
-        if self.address.ip().is_unspecified() {
-            // The wildcard address is not an allowed `Host`.
-            let host = config.http.hosts.first().map_or("localhost", String::as_str);
-            info!("chat in a browser: {scheme}://{host}:{}", self.address.port());
-        } else {
-            info!("chat in a browser: {scheme}://{}", self.address);
-        }
-        info!("send a prompt with: bizra --data-dir {data_dir} generate \"What is gravity?\"");
         if config.auth.mode == AuthMode::TrustLoopback {
             warn!("auth.mode is trust-loopback: every user of this machine can sign as this node");
         }
@@ -157,7 +222,7 @@ impl RunningListener {
     }
 }
 
-/// Loads the TLS settings. Returns `None` if plain HTTP is allowed: on loopback, or with `http.insecure`.
+/// Loads the TLS settings. Returns `None` if no certificate is needed: on loopback, or with `http.insecure` or `http.lan`.
 pub(super) fn load_tls(config: &Config) -> Result<Option<ReloadableTlsConfig>, StartError> {
     let http = &config.http;
     match (&http.tls_cert, &http.tls_key) {
@@ -168,7 +233,7 @@ pub(super) fn load_tls(config: &Config) -> Result<Option<ReloadableTlsConfig>, S
         (None, Some(_)) => {
             Err(StartError::IncompleteTls { has: "http.tls_key", lacks: "http.tls_cert" })
         }
-        _ if http.insecure || http.host.to_canonical().is_loopback() => Ok(None),
+        _ if http.lan || http.insecure || http.host.to_canonical().is_loopback() => Ok(None),
         _ => Err(StartError::TlsRequired(http.host)),
     }
 }

@@ -89,6 +89,9 @@ pub enum StartError {
     /// The certificate or its key cannot be used.
     #[error("{key}: {0}", key = tls_config_key(.0))]
     Tls(#[from] TlsError),
+    /// The self-signed certificate of `http.lan` cannot be created.
+    #[error("cannot create a TLS certificate for the local network: {0}")]
+    LanCertificate(String),
     /// A certificate without its key, or a key without its certificate.
     #[error("{has}: is set without {lacks}; TLS requires both")]
     IncompleteTls {
@@ -100,8 +103,8 @@ pub enum StartError {
     /// The HTTP listen address is not loopback and TLS is off, so bearer tokens would be sent in cleartext.
     #[error(
         "http.host: {0} can be reached by other machines, and without TLS an eavesdropper can \
-         read the API token; add --tls-cert FILE and --tls-key FILE, or add --insecure (http.insecure \
-         = true) if access is restricted by other means, such as a TLS reverse proxy or \
+         read the API token; add --lan for a self-signed certificate, or --tls-cert FILE and --tls-key \
+         FILE, or add --insecure (http.insecure = true) if access is restricted by other means, such as a TLS reverse proxy or \
          a container network"
     )]
     TlsRequired(IpAddr),
@@ -135,6 +138,7 @@ impl StartError {
             | Self::Store(_)
             | Self::Audit(_)
             | Self::Token(_)
+            | Self::LanCertificate(_)
             | Self::Bind { .. }
             | Self::Actors(_) => None,
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bizra_domain::restart::ChildState;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::child::ChildCommand;
 use super::{Supervisor, SupervisorRef, SupervisorState};
@@ -166,7 +166,11 @@ impl Supervisor {
         change: ActorLifecycleChange,
     ) {
         let name = self.children[child].name.clone();
-        info!(actor = name.as_str(), incarnation = generation, "actor {}", change.as_str());
+        if change == ActorLifecycleChange::Restarted {
+            info!(actor = name.as_str(), incarnation = generation, "actor restarted");
+        } else {
+            debug!(actor = name.as_str(), incarnation = generation, "actor {}", change.as_str());
+        }
         let event = ActorEvent { actor: name, change, incarnation: generation, reason: None };
         self.settings.events.publish(Event::Actor(event));
     }

@@ -160,6 +160,7 @@ fn flags_override_variables_and_variables_override_the_file() {
 #[test]
 fn every_flag_takes_effect() {
     let flags = CliConfigOverrides {
+        lan: false,
         host: Some("0.0.0.0".parse().unwrap()),
         port: Some(1),
         tls_cert: Some("/c.pem".into()),

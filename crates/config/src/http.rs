@@ -15,6 +15,9 @@ pub struct HttpConfig {
     /// Address to listen on; `localhost` is read as 127.0.0.1.
     #[serde(deserialize_with = "deserialize_host")]
     pub host: IpAddr,
+    /// Whether to share the node with the local network: listens on all IPv4 addresses unless `host` names another than
+    /// loopback, allows the machine's own names as `Host`, and uses a self-signed certificate unless `tls_cert` is set.
+    pub lan: bool,
     /// Port to listen on; 0 lets the system choose.
     pub port: u16,
     /// Additional port for clients that expect Ollama on 11434; 0 disables it.
@@ -64,6 +67,7 @@ impl Default for HttpConfig {
     fn default() -> Self {
         Self {
             host: IpAddr::V4(Ipv4Addr::LOCALHOST),
+            lan: false,
             port: 3001,
             ollama_port: 0,
             body_bytes_max: 1 << 20,
@@ -89,6 +93,14 @@ impl Default for HttpConfig {
 }
 
 impl HttpConfig {
+    /// Returns the address to listen on: `host`, or 0.0.0.0 instead of a loopback address if `lan` is set.
+    pub fn listen_ip(&self) -> IpAddr {
+        match self.lan && self.host.to_canonical().is_loopback() {
+            true => Ipv4Addr::UNSPECIFIED.into(),
+            false => self.host,
+        }
+    }
+
     /// Returns the generation timeout: one day if none is configured, since every call needs a deadline.
     pub fn generate_timeout(&self) -> Duration {
         match self.generate_seconds {

@@ -18,6 +18,8 @@ const FILE_NAME: &str = "node.toml";
 pub struct CliConfigOverrides {
     /// Listen address (`--host`).
     pub host: Option<IpAddr>,
+    /// Whether to share the node with the local network (`--lan`).
+    pub lan: bool,
     /// Listen port (`--port`).
     pub port: Option<u16>,
     /// TLS certificate file (`--tls-cert`).
@@ -363,6 +365,7 @@ fn overrides_from_flags(flags: &CliConfigOverrides) -> Result<Vec<ConfigOverride
     let tls_key = path("--tls-key", "http.tls_key", &flags.tls_key)?;
     push("--tls-cert", "http.tls_cert", tls_cert);
     push("--tls-key", "http.tls_key", tls_key);
+    push("--lan", "http.lan", flags.lan.then_some(Value::Boolean(true)));
     push("--insecure", "http.insecure", flags.insecure.then_some(Value::Boolean(true)));
     push("--host", "http.host", flags.host.map(|host| Value::String(host.to_string())));
     push("--port", "http.port", flags.port.map(port));

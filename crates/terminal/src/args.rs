@@ -9,11 +9,14 @@ use clap::{Parser, ValueEnum};
 
 const EXAMPLES: &str = "\
 Examples:
-  bizra-api                                   serve the embedded demo model on 127.0.0.1:3001
-  bizra-api --model smollm2-135m-instruct     download a small model from the catalogue and serve it
-  bizra-api --model hf.co/OWNER/REPO[:QUANT]  the same for any model on Hugging Face
-  bizra-api --model my-model.gguf             serve a GGUF model of your own
-  bizra-api --port 0 --data-dir /tmp/node     a second node: own data, any free port
+  bizra serve                                   serve the installed models on 127.0.0.1:3001
+  bizra serve --model smollm2-135m-instruct     download a small model from the catalogue and serve it
+  bizra serve --model hf.co/OWNER/REPO[:QUANT]  the same for any model on Hugging Face
+  bizra serve --model my-model.gguf             serve a GGUF model of your own
+  bizra serve --lan                             also serve the local network, with TLS and API keys
+  bizra serve --port 0 --data-dir /tmp/node     a second node: own data, any free port
+
+bizra serve and bizra-api are the same server, and take the same options.
 
 Every key of config/node.toml can also be set as BIZRA_SECTION__KEY, for example
 BIZRA_SUPERVISOR__MAX_RESTARTS=10. Flags override variables, which override the file.
@@ -28,6 +31,9 @@ pub const PARSE_REQUEST_ARGUMENT: &str = "parse-request";
 #[derive(Debug, Parser)]
 #[command(name = "bizra-api", version, after_help = EXAMPLES)]
 pub struct NodeArgs {
+    /// Share the node with the local network, over TLS with a self-signed certificate; other machines need an API key
+    #[arg(long, conflicts_with = "insecure")]
+    lan: bool,
     /// Address to listen on [default: 127.0.0.1]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_host)]
     host: Option<IpAddr>,
@@ -52,7 +58,7 @@ pub struct NodeArgs {
     /// Configuration file, which must exist [default: node.toml in the data directory, if present]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Model to run: a GGUF file, or a name in `bizra models list` [default: the
+    /// Model to run: a GGUF file, or a name in `bizra models list` [default: an installed model, otherwise the
     /// embedded demo model]
     #[arg(long, value_name = "FILE|NAME")]
     model: Option<PathBuf>,
@@ -85,6 +91,7 @@ impl NodeArgs {
         });
         let flags = CliConfigOverrides {
             host: self.host,
+            lan: self.lan,
             port: self.port,
             tls_cert: self.tls_cert,
             tls_key: self.tls_key,
@@ -168,6 +175,7 @@ mod tests {
         assert_eq!(config, Some("/c.toml".into()));
         let expected = CliConfigOverrides {
             host: Some("127.0.0.1".parse().unwrap()),
+            lan: false,
             port: Some(0),
             tls_cert: Some("/c.pem".into()),
             tls_key: Some("/k.pem".into()),

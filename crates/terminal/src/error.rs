@@ -23,7 +23,7 @@ pub const EXIT_INTERRUPTED: u8 = 130;
 pub enum CliError {
     /// No node is reachable at the URL.
     #[error(
-        "cannot reach a node at {url} ({reason}); start one with bizra-api, or select another with --url"
+        "cannot reach a node at {url} ({reason}); start one with bizra serve, or select another with --url"
     )]
     Unreachable {
         /// URL that was tried.
@@ -33,7 +33,7 @@ pub enum CliError {
     },
     /// No node is running on the given data directory.
     #[error(
-        "no node runs on {dir}; start one with: bizra-api --data-dir {dir}; or select another with --url",
+        "no node runs on {dir}; start one with: bizra serve --data-dir {dir}; or select another with --url",
         dir = .0.display()
     )]
     NotRunning(PathBuf),
@@ -186,8 +186,8 @@ impl CliError {
 
 /// Formats the node's error response as one line.
 fn format_error_response(status: u16, body: &Value) -> String {
-    let code = body["code"].as_str().unwrap_or("no code");
-    format!("{} ({}, HTTP {status})", error_body_message(body), printable::escape_line(code))
+    let code = body["code"].as_str().map(|code| printable::escape_line(code) + ", ");
+    format!("{} ({}HTTP {status})", error_body_message(body), code.unwrap_or_default())
 }
 
 fn error_body_message(body: &Value) -> String {
@@ -211,10 +211,7 @@ mod tests {
     fn an_error_response_is_shown_with_its_code() {
         let body = json!({"error": "no", "code": "CHAOS_DISABLED", "details": "set it"});
         assert_eq!(format_error_response(403, &body), "no: set it (CHAOS_DISABLED, HTTP 403)");
-        assert_eq!(
-            format_error_response(500, &json!([])),
-            "the node gave no reason (no code, HTTP 500)"
-        );
+        assert_eq!(format_error_response(500, &json!([])), "the node gave no reason (HTTP 500)");
         let hostile = json!({"error": "\u{1b}[2J", "code": "\n\u{9b}"});
         assert_eq!(format_error_response(400, &hostile), "\\u{1b}[2J (\\n\\u{9b}, HTTP 400)");
     }

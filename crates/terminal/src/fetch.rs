@@ -208,7 +208,10 @@ fn resolve_pullable_model(
 }
 
 /// Asks a yes/no question on the terminal; `None` if there is no terminal.
-fn confirm(question: &str) -> Result<Option<bool>, CliError> {
+///
+/// # Errors
+/// When the terminal cannot be read or written.
+pub fn confirm(question: &str) -> Result<Option<bool>, CliError> {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Ok(None);
     }
@@ -235,11 +238,9 @@ fn confirm_download(plan: &PullPlan, hub: &HubClient, assume_yes: bool) -> Resul
     );
     match confirm(&format!("{told}\nDownload it now?"))? {
         Some(true) => Ok(()),
-        Some(false) => {
-            Err(CliError::Usage("the model was not downloaded, so no node was started".into()))
-        }
+        Some(false) => Err(CliError::Usage("the model was not downloaded".into())),
         None => Err(CliError::Usage(format!(
-            "{told} To download and serve it: bizra-api --model {name} --yes"
+            "{told} To download it, add --yes or run: bizra pull {name}"
         ))),
     }
 }

@@ -22,3 +22,4 @@ pub mod error;
 pub mod fetch;
 pub mod passphrase;
 pub mod printable;
+pub mod spinner;

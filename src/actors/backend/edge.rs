@@ -29,7 +29,7 @@ use bizra_engine::peek::ModelHeaderInfo;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses};
 use crate::actors::backend::edge::cache::{
@@ -82,7 +82,7 @@ impl EdgeBackend {
                 .map_or(MEMORY_BYTES_FALLBACK, |bytes| bytes / 4 * 3),
             bytes => bytes,
         };
-        info!(actor = NAME, memory_bytes = ram_bytes, "model memory budget");
+        debug!(actor = NAME, memory_bytes = ram_bytes, "model memory budget");
         let named =
             config.model.iter().chain(&config.models).cloned().map(ModelSource::Path).collect();
         let catalogue =

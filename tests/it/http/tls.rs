@@ -61,7 +61,7 @@ async fn run() -> Running {
     let (router, metrics) = (door.router.clone(), door.metrics.clone());
     let server =
         HttpServer::new(vec![listener], router, limits, metrics, ServerShutdownState::default());
-    server.use_tls(tls.clone());
+    server.use_tls(tls.clone(), bizra_omega::http::server::PlainHttpPolicy::Close);
     let accepting = server.spawn_accept_loops();
     Running { address, tls, dir, server, accepting, door }
 }

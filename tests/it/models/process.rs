@@ -152,8 +152,7 @@ fn a_node_downloads_a_model_only_after_confirmation() {
     let (code, _, errors) = text(&node(&place, &url, &["--model", "DEMO"]).output().unwrap());
     assert_eq!(code, 2, "{errors}");
     assert!(
-        errors
-            .contains("its license is MIT. To download and serve it: bizra-api --model demo --yes")
+        errors.contains("its license is MIT. To download it, add --yes or run: bizra pull demo")
     );
     let (code, shown) = type_into(node(&place, &url, &["--model", "demo"]), "[Y/n] ", "n\n");
     assert!(code == 2 && shown.contains("MB from 127.0.0.1; its license is MIT."), "{shown}");

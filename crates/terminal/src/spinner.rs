@@ -1,0 +1,93 @@
+//! Progress indicator for work of unknown length.
+
+use std::io::{IsTerminal, Write, stderr};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use indicatif::{ProgressBar, ProgressStyle};
+
+use crate::printable;
+
+/// Time before the spinner appears, so that quick work shows nothing.
+const DELAY: Duration = Duration::from_millis(700);
+/// Interval between frames of the spinner.
+const FRAME_INTERVAL: Duration = Duration::from_millis(120);
+/// Interval between progress lines if standard error is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Whether a [`Spinner`] owns the last line of standard error, of which a process has only one.
+static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+
+/// Guard that shows a label and the elapsed time on standard error until it is dropped: a spinner on a terminal, a line
+/// every 15 seconds elsewhere. Drop it before printing or prompting.
+///
+/// Only the outermost guard shows anything, so a command can give its own label to the requests that it makes. A thread
+/// draws it, so it also moves during blocking work.
+#[derive(Debug)]
+#[must_use = "the spinner ends when it is dropped"]
+pub struct Spinner {
+    is_outermost: bool,
+    drawing: Option<(SyncSender<()>, JoinHandle<()>)>,
+}
+
+impl Spinner {
+    /// Starts showing `label`, such as `Compiling the agent`.
+    pub fn start(label: &str) -> Self {
+        let mut spinner = Self::hidden();
+        if spinner.is_outermost {
+            let (label, (stop, stopped)) = (printable::escape_line(label), sync_channel(0));
+            let thread = std::thread::Builder::new().spawn(move || draw(label, &stopped));
+            spinner.drawing = thread.ok().map(|thread| (stop, thread));
+        }
+        spinner
+    }
+
+    /// Suppresses all spinners until the guard is dropped.
+    pub fn hidden() -> Self {
+        Self { is_outermost: !IS_TAKEN.swap(true, Ordering::AcqRel), drawing: None }
+    }
+
+    /// Shows `label` while awaiting `work`.
+    pub fn during<T>(label: &str, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        // Boxed, or the returned future would hold two copies of it.
+        let work = Box::pin(work);
+        async move {
+            let _spinner = Self::start(label);
+            work.await
+        }
+    }
+}
+
+impl Drop for Spinner {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.drawing.take() {
+            drop(stop);
+            let _ = thread.join();
+        }
+        if self.is_outermost {
+            IS_TAKEN.store(false, Ordering::Release);
+        }
+    }
+}
+
+fn draw(label: String, stopped: &Receiver<()>) {
+    let began = Instant::now();
+    let outlasts = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+    let is_dumb = std::env::var_os("TERM").is_none_or(|it| it == "dumb");
+    if is_dumb || !stderr().is_terminal() {
+        while outlasts(LINE_INTERVAL) {
+            let _ = writeln!(stderr(), "{label} ({} s)", began.elapsed().as_secs());
+        }
+    } else if outlasts(DELAY) {
+        let bar = ProgressBar::new_spinner().with_message(label).with_elapsed(DELAY);
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
+            bar.set_style(style.tick_chars("|/-\\ "));
+        }
+        while outlasts(FRAME_INTERVAL) {
+            bar.tick();
+        }
+        bar.finish_and_clear();
+    }
+}
