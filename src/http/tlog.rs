@@ -61,7 +61,7 @@ pub(super) async fn cosigned_checkpoint(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Response, ApiError> {
     let note = app.handles.consensus.witnessed(deadline).await??.ok_or_else(|| {
-        let error = "no validator has cosigned a checkpoint of this transparency log; that requires a federation founded with `bizra genesis`";
+        let error = "no validator has cosigned a checkpoint of this transparency log; that requires a federation founded with `bizra federation genesis`";
         ApiError::new(StatusCode::NOT_FOUND, "NOT_WITNESSED", error)
     })?;
     Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], note).into_response())

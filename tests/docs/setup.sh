@@ -8,9 +8,9 @@ export BIZRA_HTTP__DRAIN_SECONDS=0 BIZRA_INFERENCE__OLLAMA__URL= BIZRA_INFERENCE
 export BIZRA_GOSSIP__HOST=127.0.0.1 BIZRA_GOSSIP__PORT=0 BIZRA_GOSSIP__MDNS=false
 demo=$CHECKOUT/models/bizra-demo.gguf
 
-# Starts bizra-api in the background and waits until it serves. Prints its log if it exits instead.
+# Starts a node in the background and waits until it serves. Prints its log if it exits instead.
 start_node() {
-  bizra-api "$@" > ~/node.log 2>&1 &
+  bizra serve "$@" > ~/node.log 2>&1 &
   until bizra health > /dev/null 2>&1; do
     kill -0 $! 2> /dev/null || { cat ~/node.log; return 1; }
     sleep 0.1
@@ -30,12 +30,16 @@ case $1/$2 in
     install_model smollm2-135m-instruct
     python3 "$CHECKOUT/tests/docs/tiny_embedder.py" ~/embedder && bizra models import ~/embedder --name all-minilm
     ;;
-  share-a-gpu/server | second-machine/desktop)
+  share-a-gpu/server)
+    export BIZRA_HTTP__HOSTS='["gpu.local"]'
+    install_model qwen3.5:9b
+    ;;
+  second-machine/desktop)
     install_model qwen3.5:9b
     ;;
   share-a-gpu/alice)
-    echo 'connect-to = gpu.example.org::127.0.0.1:' > ~/.curlrc
-    cp server/.bizra/cert.pem .
+    echo 'connect-to = gpu.local::127.0.0.1:' > ~/.curlrc
+    cp server/.bizra/lan-cert.pem .
     ;;
   replace-ollama/*)
     digest=$(sha256sum "$demo" | cut -d ' ' -f 1)

@@ -7,7 +7,7 @@ provides stand-ins for downloads and other programs. Blocks in other languages, 
 
 - In output, `...` matches anything within a line, and a line of only `...` matches any number of lines.
 - In a command, a word that ends in `...` is completed from earlier output, as a reader would paste it.
-- `bizra-api` runs in the background, as if in another terminal.
+- `bizra serve` runs in the background, as if in another terminal.
 - A trailing comment can be `# exits with N`, `# output varies` or `# repeat until ...`.
 """
 
@@ -104,7 +104,7 @@ class Guides(unittest.TestCase):
             wanted = int(it[1]) if (it := re.search(r"# exits with (\d+)$", command)) else 0
             end = time.monotonic() + (TIMEOUT_SECONDS if "# repeat until" in command else 0)
             while True:
-                status, output = shells[machine].run(re.sub(r"^bizra-api\b", "start_node", command))
+                status, output = shells[machine].run(re.sub(r"^bizra serve\b", "start_node", command))
                 passed = status == wanted and (command.endswith("# output varies") or matches(expected, output))
                 if passed or time.monotonic() >= end:
                     break

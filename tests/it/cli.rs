@@ -1,5 +1,6 @@
 //! Black-box tests of both binaries: exit codes, and their output when no node is running.
 
+mod everyday;
 mod hostile;
 mod log;
 mod running;
@@ -57,8 +58,8 @@ fn a_usage_error_exits_with_2_and_names_the_value() {
 #[test]
 fn help_and_version_go_to_standard_output() {
     let home = tempfile::tempdir().unwrap();
-    for run in [bizra_api, bizra] {
-        let (code, out, errors) = run(home.path(), &["--help"]);
+    for (run, flag) in [bizra_api, bizra].into_iter().zip(["--help", "--help-all"]) {
+        let (code, out, errors) = run(home.path(), &[flag]);
         assert_eq!((code, errors.as_str()), (0, ""));
         assert!(out.contains("Examples:") && out.contains("Exit codes:"), "{out}");
         // No colours when the output is not a terminal.
@@ -94,7 +95,7 @@ fn every_command_reports_that_no_node_is_running() {
         let (code, out, errors) = bizra(home.path(), &[&["--url", &url], args].concat());
         assert_eq!((code, out.as_str()), (3, ""), "{args:?}: {errors}");
         assert!(errors.contains(&format!("cannot reach a node at {url}")), "{args:?}: {errors}");
-        assert!(errors.contains("bizra-api"), "{args:?}: {errors}");
+        assert!(errors.contains("bizra serve"), "{args:?}: {errors}");
         let json = bizra(home.path(), &[&["--json", "--url", &url], args].concat());
         assert_eq!((json.0, json.2.as_str()), (3, ""), "{args:?}");
         let failure: serde_json::Value = serde_json::from_str(&json.1).unwrap();

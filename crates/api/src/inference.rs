@@ -147,7 +147,7 @@ pub struct DiscoveredModelList {
 }
 
 /// A model discovered on a backend. Values that the backend does not report are `null`.
-#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = Model, examples(json!({
     "name": "bizra-demo",
     "tier": "Edge",
@@ -155,6 +155,9 @@ pub struct DiscoveredModelList {
     "parameters": 2_400_000,
     "quantization": "Q8_0",
     "context_length": 512,
+    "file_bytes": 2_600_000,
+    "memory_bytes": 3_100_000,
+    "gpu_bytes": 0,
     "available": true,
     "loaded": true,
     "calls_tools": false,
@@ -182,6 +185,18 @@ pub struct DiscoveredModel {
     /// Context window in tokens, covering prompt and answer.
     #[schema(required)]
     pub context_length: Option<usize>,
+    /// Size of the model's files, in bytes; 0 if unknown.
+    #[serde(default)]
+    #[schema(required)]
+    pub file_bytes: u64,
+    /// Estimated memory for the weights and the KV cache while the model is loaded, in bytes; 0 if unknown.
+    #[serde(default)]
+    #[schema(required)]
+    pub memory_bytes: u64,
+    /// Part of `memory_bytes` that is in GPU memory.
+    #[serde(default)]
+    #[schema(required)]
+    pub gpu_bytes: u64,
     /// Whether the model can serve requests now.
     pub available: bool,
     /// Whether the model is loaded in memory.
@@ -210,6 +225,9 @@ impl From<ModelInfo> for DiscoveredModel {
         Self {
             capabilities: model.capabilities().into_iter().map(str::to_owned).collect(),
             expires: model.footprint.expires_ms,
+            file_bytes: model.footprint.file_bytes,
+            memory_bytes: model.footprint.bytes,
+            gpu_bytes: model.footprint.gpu_bytes,
             name: model.name,
             tier: model.tier.as_str().to_owned(),
             backend: model.backend,

@@ -12,6 +12,7 @@ use bizra_agents::turn::CODE_BYTES_MAX;
 use bizra_api::agents::{AgentAnswer, AgentDetails, AgentList, AgentMessage, AgentSummary};
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use clap::{Subcommand, ValueEnum};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -118,25 +119,31 @@ pub(super) async fn run(
         }
         AgentCommand::Run { dir, input, name, wait } => {
             let (body, client) = (build_launch_request(&dir, name, input)?, target.client()?);
-            let mut agent =
-                client.post_with_timeout(&["agents", "run"], &body, AGENT_TIMEOUT).await?;
+            let starting = client.post_with_timeout(&["agents", "run"], &body, AGENT_TIMEOUT);
+            let label =
+                "Compiling and starting the agent; a large one takes minutes the first time";
+            let mut agent = Spinner::during(label, starting).await?;
             if !wait {
                 return output
                     .print_response(&client, &agent, |it: &AgentSummary| printable_text(&it.id));
             }
             let mut details: AgentDetails = client.parse(&agent)?;
+            let id = &details.summary.id;
+            let spinner = Spinner::start(&format!("Running; see bizra agent logs {id}"));
             while details.ending.as_ref().is_none_or(|it| it.envelope.is_none()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 agent = client.get(&["agents", &details.summary.id, "logs"]).await?;
                 details = client.parse(&agent)?;
             }
+            drop(spinner);
             output.print(&agent, |_| format_ending(&details))?;
             Ok(u8::from(details.summary.state != "done"))
         }
         AgentCommand::Send { agent, text } => {
             let (client, path) = (target.client()?, ["agents", &agent, "send"]);
-            let answer =
-                client.post_with_timeout(&path, &AgentMessage { text }, AGENT_TIMEOUT).await?;
+            let message = AgentMessage { text };
+            let sending = client.post_with_timeout(&path, &message, AGENT_TIMEOUT);
+            let answer = Spinner::during("Waiting for the agent's reply", sending).await?;
             output.print_response(&client, &answer, |it: &AgentAnswer| {
                 it.reply.as_deref().map(printable_text).unwrap_or_default()
             })

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bizra_domain::fault::InjectableFault;
 use bizra_proof::id::NodeId;
-use bizra_terminal::args::parse_duration;
+use bizra_terminal::args::{NodeArgs, parse_duration};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
-use clap::{Args, Parser, Subcommand};
+use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 
 use crate::agent::AgentCommand;
 use crate::backup::{BackupArgs, RestoreArgs};
@@ -20,14 +20,15 @@ use crate::identity::parse_node_id;
 use crate::launch::LaunchArgs;
 use crate::ledger::{KeysCommand, PoolCommand};
 use crate::manual::{CompletionsArgs, ManArgs};
-use crate::models::ModelsArgs;
+use crate::models::{ModelsArgs, PullArgs};
 use crate::patterns::PatternsCommand;
 use crate::preferences::PreferencesCommand;
 use crate::run::RunArgs;
 
 const EXAMPLES: &str = "\
 Examples:
-  bizra generate \"Once upon a time\"         generate text
+  bizra run smollm2-135m-instruct           download a small model and chat with it
+  bizra serve --lan                         serve the models to the local network
   bizra generate hi --out answer.json       also save the answer and its proof
   bizra envelope verify answer.json         verify the proof offline
   bizra top                                 live dashboard: actors, models, chat
@@ -39,14 +40,16 @@ The address, token and certificate of a local node are read from its data direct
 any other node; its certificate is then verified against --ca or, by default, the system trust
 store.
 
-With --json, every command except top, completions, man and block export prints one JSON value.
-Errors are printed as {error, code}.
+With --json, every command except serve, top, completions, man and federation block export prints
+one JSON value. Errors are printed as {error, code}.
 
 Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 node unreachable, 130 interrupted.";
 
-/// Command-line client for a bizra node, with offline proof verification.
+/// Runs language models on your own machines, with a signed record of each answer.
 #[derive(Debug, Parser)]
 #[command(name = "bizra", version, after_help = EXAMPLES)]
+#[command(arg = Arg::new("help-all").long("help-all").action(ArgAction::HelpLong)
+    .help("Print help with a description of every command"))]
 pub(crate) struct BizraArgs {
     #[command(flatten)]
     pub(super) common: CommonArgs,
@@ -76,6 +79,45 @@ pub(super) struct CommonArgs {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
+    /// Start a node (the server) in the foreground
+    #[command(alias = "start")]
+    Serve(Box<NodeArgs>),
+    /// Chat with a model, or answer one prompt; starts a node if none is running
+    Run(RunArgs),
+    /// Download or update a model; resumes an interrupted pull
+    Pull(PullArgs),
+    /// List the models of the node and its backends; without a running node, the installed ones
+    #[command(visible_alias = "ls")]
+    List,
+    /// List the models that are loaded in memory
+    Ps,
+    /// Show the details of a model, even before it is downloaded
+    Show {
+        /// Model name
+        model: String,
+    },
+    /// Unload models from memory; without a model, shut down the node on this machine
+    Stop {
+        /// Model names, as shown by bizra ps
+        #[arg(value_name = "MODEL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        models: Vec<String>,
+    },
+    /// Unload models and delete their files
+    Rm {
+        /// Model names, as shown by bizra list
+        #[arg(value_name = "MODEL", required = true)]
+        models: Vec<String>,
+        /// Delete a model even while it is answering
+        #[arg(long)]
+        force: bool,
+    },
+    /// Launch a coding agent (claude, codex, opencode) that uses the node's models
+    Launch(LaunchArgs),
+    /// Manage API keys and their quotas; lists them by default
+    Keys {
+        #[command(subcommand)]
+        command: Option<KeysCommand>,
+    },
     /// Verify or inspect envelopes (signed records of answers) offline, or look them up on a node
     #[command(subcommand)]
     Envelope(EnvelopeCommand),
@@ -84,20 +126,12 @@ pub(super) enum Command {
     Log(LogCommand),
     /// Print or rotate the API token
     Token(TokenArgs),
-    /// Manage API keys and their quotas; lists them by default
-    Keys {
-        #[command(subcommand)]
-        command: Option<KeysCommand>,
-    },
     /// Print inference usage by account, machine and model
     Usage {
         /// Number of days (UTC) to report, including today; at most 400
         #[arg(long, value_name = "N", default_value_t = 1)]
         days: u32,
     },
-    /// Print the LLM tokens served to and consumed from other federation members
-    #[command(subcommand)]
-    Pool(PoolCommand),
     /// Verify or print the audit log of privileged calls (offline)
     #[command(subcommand)]
     Audit(AuditCommand),
@@ -113,12 +147,8 @@ pub(super) enum Command {
     Actors(ActorsArgs),
     /// Show a live dashboard of health, actors, models and peers, with a chat
     Top,
-    /// Chat with a model in the terminal; starts a node if none is running
-    Run(RunArgs),
     /// Generate text
     Generate(GenerateArgs),
-    /// Launch a coding agent (claude, codex, opencode) that uses the node's models
-    Launch(LaunchArgs),
     /// Pull, import, verify and remove models; lists the models of all backends by default
     Models(ModelsArgs),
     /// List inference engines, or install and tune llama.cpp
@@ -149,46 +179,9 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<PeersCommand>,
     },
-    /// Remove a member, and the members it invited, from the federation (admins only)
-    Remove {
-        /// Name or node id of the member, as shown by bizra peers
-        node: String,
-    },
-    /// Set the name of this node in the federation
-    Rename {
-        /// New name of this node
-        name: String,
-    },
-    /// Restore trust in a member whose answers failed verification
-    Forgive {
-        /// Name or node id of the member, as shown by bizra peers
-        node: String,
-    },
-    /// Send the same prompts to every member that offers a model and compare the answers
-    Compare {
-        /// Model name, as shown by bizra peers
-        model: String,
-        /// Custom prompts, so that no member can prepare its answers in advance [default: eight built-in prompts]
-        prompts: Vec<String>,
-    },
     /// Test whether an OpenAI-style server runs the model that it claims; exit code 1 if not, 4 if it cannot be checked
     CheckEndpoint(crate::endpoint::CheckEndpointArgs),
-    /// Leave the federation
-    Leave,
-    /// Create and sign the genesis document that starts consensus; lists its signers by default
-    Genesis {
-        #[command(subcommand)]
-        command: Option<GenesisCommand>,
-    },
-    /// List validators and open motions, or vote for a motion; motions need more than half of the validators
-    Vote {
-        #[command(subcommand)]
-        command: Option<VoteCommand>,
-    },
-    /// Export the federation's blockchain, or verify an export offline
-    #[command(subcommand)]
-    Block(BlockCommand),
-    /// Show federation status, submit proposals and verify decisions
+    /// Manage the federation's members, consensus and blockchain
     #[command(subcommand)]
     Federation(FederationCommand),
     /// Record, list and delete users' answer preferences
@@ -234,7 +227,7 @@ pub(super) enum EnvelopeCommand {
         #[arg(long, value_name = "KEY")]
         log_key: Option<String>,
         /// Also require the log checkpoint to be cosigned by a federation's validators; takes the output of bizra
-        /// genesis export or bizra block export
+        /// genesis export or bizra federation block export
         #[arg(long, value_name = "FILE")]
         witnesses: Option<PathBuf>,
     },
@@ -565,6 +558,46 @@ pub(super) enum FederationCommand {
     Status,
     /// List known peers
     Peers,
+    /// Remove a member, and the members it invited, from the federation (admins only)
+    Remove {
+        /// Name or node id of the member, as shown by bizra peers
+        node: String,
+    },
+    /// Set the name of this node in the federation
+    Rename {
+        /// New name of this node
+        name: String,
+    },
+    /// Restore trust in a member whose answers failed verification
+    Forgive {
+        /// Name or node id of the member, as shown by bizra peers
+        node: String,
+    },
+    /// Send the same prompts to every member that offers a model and compare the answers
+    Compare {
+        /// Model name, as shown by bizra peers
+        model: String,
+        /// Custom prompts, so that no member can prepare its answers in advance [default: eight built-in prompts]
+        prompts: Vec<String>,
+    },
+    /// Leave the federation
+    Leave,
+    /// Create and sign the genesis document that starts consensus; lists its signers by default
+    Genesis {
+        #[command(subcommand)]
+        command: Option<GenesisCommand>,
+    },
+    /// List validators and open motions, or vote for a motion; motions need more than half of the validators
+    Vote {
+        #[command(subcommand)]
+        command: Option<VoteCommand>,
+    },
+    /// Export the federation's blockchain, or verify an export offline
+    #[command(subcommand)]
+    Block(BlockCommand),
+    /// Print the LLM tokens served to and consumed from other federation members
+    #[command(subcommand)]
+    Pool(PoolCommand),
     /// Submit a pattern (a text from pattern memory) to the federation's consensus; exit code 1 if it is rejected
     Propose {
         /// JSON file with pattern_id, pattern_embedding, source_node, confidence and optionally content; - reads

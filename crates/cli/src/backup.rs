@@ -16,6 +16,7 @@ use bizra_store::{
 };
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase;
+use bizra_terminal::spinner::Spinner;
 use clap::Args;
 use serde_json::json;
 
@@ -131,6 +132,7 @@ fn write_backup(
     holds_dir_lock: bool,
     passphrase: Option<Passphrase>,
 ) -> Result<(), CliError> {
+    let _spinner = Spinner::start("Writing the backup");
     if holds_dir_lock {
         run_crash_recovery(data_dir)?;
     }
@@ -236,18 +238,21 @@ pub(super) async fn restore(
         )?;
     }
     // The first open reads the whole store, which detects torn writes.
+    let spinner = Spinner::start("Checking the database");
     let store = Store::open(&data_dir, 0)?;
+    drop(spinner);
     if args.accept {
         store.acknowledge_restored_copy().await?;
     }
     let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
     let budgets = store.load_api_key_registry(clock::now_ms())?;
     let suspended: Vec<_> =
-        budgets.keys().filter(|key| key.is_suspended).map(|key| &key.name).collect();
+        budgets.keys().filter(|key| key.is_suspended).map(|key| key.name.as_str()).collect();
     if !suspended.is_empty() && !say.is_json {
         writeln!(
             say.errors,
-            "API keys are suspended, since some may have been revoked after the backup. Start the node, then re-enable the valid ones with: bizra keys confirm NAME..."
+            "API keys are suspended, since some may have been revoked after the backup. Start the node, then re-enable the valid ones with: bizra keys confirm {}",
+            suspended.join(" ")
         )?;
     }
     let answer = json!({
@@ -293,13 +298,13 @@ fn restore_files(
     names.extend(
         [CONFIG, STORE].iter().filter(|name| backup_dir.join(name).exists()).map(|&it| it.into()),
     );
+    let (prompt, hint) = ("passphrase for the backup", "pass --passphrase-file FILE");
+    let passphrase = is_encrypted
+        .then(|| passphrase::read_existing_passphrase(passphrase_file, prompt, hint))
+        .transpose()?;
+    let _spinner = Spinner::start("Restoring the backup");
     names.iter().try_for_each(|name| copy_file(backup_dir, &parts, name))?;
-    if is_encrypted {
-        let passphrase = passphrase::read_existing_passphrase(
-            passphrase_file,
-            "passphrase for the backup",
-            "pass --passphrase-file FILE",
-        )?;
+    if let Some(passphrase) = passphrase {
         for name in [CONFIG, STORE]
             .into_iter()
             .filter(|name| encrypted_file_path(backup_dir, name).exists())

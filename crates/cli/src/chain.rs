@@ -1,4 +1,4 @@
-//! `bizra genesis`, `bizra vote` and `bizra block`: the federation's BFT consensus and its blockchain.
+//! `bizra federation genesis`, `bizra federation vote` and `bizra federation block`: the federation's BFT consensus and its blockchain.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -13,6 +13,7 @@ use bizra_proof::json;
 use bizra_store::keystore::Keystore;
 use bizra_terminal::error::CliError;
 use bizra_terminal::passphrase;
+use bizra_terminal::spinner::Spinner;
 use clap::{Args, Subcommand};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -41,7 +42,7 @@ pub(super) enum GenesisCommand {
     },
     /// Sign a genesis document drafted by another member
     Sign {
-        /// Full id of the genesis document, as printed by bizra genesis found
+        /// Full id of the genesis document, as printed by bizra federation genesis found
         id: String,
         #[command(flatten)]
         key: GenesisSigningArgs,
@@ -50,7 +51,7 @@ pub(super) enum GenesisCommand {
     Export,
     /// Verify a genesis document offline; exit code 1 if it is invalid
     Verify {
-        /// Output of bizra genesis export; - reads standard input
+        /// Output of bizra federation genesis export; - reads standard input
         file: PathBuf,
     },
 }
@@ -77,7 +78,7 @@ pub(super) enum VoteCommand {
     },
     /// Vote to remove a validator from the validator set
     Expel {
-        /// Name or node id, as shown by bizra vote
+        /// Name or node id, as shown by bizra federation vote
         node: String,
     },
     /// Vote to adopt this node's constitution (gate policy) for the whole federation
@@ -90,7 +91,7 @@ pub(super) enum BlockCommand {
     Export,
     /// Verify the blocks and votes of an exported chain offline; exit code 1 if it is invalid
     Verify {
-        /// Output of bizra block export; - reads standard input
+        /// Output of bizra federation block export; - reads standard input
         file: PathBuf,
         /// Require the chain to belong to this federation, given as the id of its genesis document
         #[arg(long, value_name = "ID")]
@@ -145,7 +146,7 @@ pub(super) async fn run_genesis(
                 && status.federation.is_none()
             {
                 shown += &format!(
-                    "To approve, each founder runs on their machine:\n  bizra genesis sign {id}\n\n"
+                    "To approve, each founder runs on their machine:\n  bizra federation genesis sign {id}\n\n"
                 );
             }
         }
@@ -316,6 +317,7 @@ pub(super) fn verify_chain(
     file: &Path,
     mut on_state: impl FnMut(&BlockchainState),
 ) -> Result<Result<BlockchainState, String>, CliError> {
+    let _spinner = Spinner::start("Verifying the blocks");
     let (mut input, mut state) = (BufReader::new(open_input(file)?), None::<BlockchainState>);
     loop {
         let mut line = Vec::new();

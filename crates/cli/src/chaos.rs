@@ -9,6 +9,7 @@ use bizra_api::actors::ActorTree;
 use bizra_domain::fault::InjectableFault;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -61,6 +62,7 @@ pub(crate) async fn run_chaos_test(
     let names = printable::escape_line(&actors.join(", "));
     writeln!(diagnostics, "bizra: seed {}, actors: {names}", plan.seed)?;
 
+    let spinner = Spinner::start(&format!("Injecting faults for {:?}", plan.duration));
     let sealed =
         client.post(&["pci", "envelope", "create"], &json!({ "payload": "chaos" })).await?;
     let ended = CancellationToken::new();
@@ -87,6 +89,7 @@ pub(crate) async fn run_chaos_test(
     let (streamed, streams) = streams.await.map_err(std::io::Error::other)?;
     probes.push(streamed);
     probes.sort_by_key(|probe| probe.name);
+    drop(spinner);
     let faults = outcome?;
 
     // Report the measurements even if the node did not survive the run.

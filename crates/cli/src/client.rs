@@ -3,34 +3,37 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
 use bizra_api::ws::ClientMessage;
 use bizra_domain::ledger::KEY_PREFIX;
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_store::token_file::TokenError;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use futures_util::{SinkExt, StreamExt};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Upgraded, Url};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
+pub(crate) use self::chat::{CONTEXT_LENGTH_EXCEEDED, ChatMessage, drop_oldest_message_pair};
 pub(crate) use crate::target::NodeConnectionOptions;
 use crate::trust;
 use crate::trust::TlsTrustPolicy;
+
+mod chat;
 
 /// Connect timeout. Short, because the node is on this machine or nearby.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Default request timeout, slightly above the node's own default of 30 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
-/// Timeout for a chat response to start. Long, because a large model may have to be loaded first.
-const CHAT_START_TIMEOUT: Duration = Duration::from_secs(900);
-/// Maximum tokens in a chat answer, since a small model may repeat itself endlessly.
-const CHAT_TOKENS_MAX: u32 = 4096;
+/// Timeout for a request that may have to load a large model first.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 /// Maximum size of a response body, in bytes. A page of 1,000 envelope log entries takes a few megabytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a server-sent event, in bytes: an answer with its envelope, plus headroom.
@@ -55,10 +58,6 @@ pub(super) struct NodeSseStream {
     reader: SseParser,
     client: NodeClient,
 }
-
-/// Stream of chunks from `/v1/chat/completions`.
-#[derive(Debug)]
-pub(super) struct ChatCompletionStream(NodeSseStream);
 
 /// WebSocket subscription to the node's events.
 #[derive(Debug)]
@@ -147,12 +146,8 @@ impl NodeClient {
     /// # Errors
     /// Fails if the node is unreachable or the status is not 200.
     pub(super) async fn get_bytes(&self, path: &str) -> Result<Vec<u8>, CliError> {
-        let mut url = self.url.clone();
-        if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty().extend(path.split('/'));
-        }
-        let request = self.build_request(Method::GET, url, None).timeout(REQUEST_TIMEOUT);
-        let mut response = self.execute(request).await?;
+        let request = self.build_request(Method::GET, self.root_url(path), None);
+        let mut response = self.execute(request.timeout(REQUEST_TIMEOUT)).await?;
         if response.status() == StatusCode::OK {
             return self.read_body(&mut response).await;
         }
@@ -206,6 +201,15 @@ impl NodeClient {
         self.send_to_url(method, self.url(path, &[]), body, timeout).await
     }
 
+    /// Returns the URL of `path` below the base URL, for APIs other than the native one.
+    fn root_url(&self, path: &str) -> Url {
+        let mut url = self.url.clone();
+        if let Ok(mut segments) = url.path_segments_mut() {
+            segments.pop_if_empty().extend(path.split('/'));
+        }
+        url
+    }
+
     fn url(&self, path: &[&str], query: &[(&str, String)]) -> Url {
         let mut url = self.url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -242,6 +246,7 @@ impl NodeClient {
 
     /// Sends a request and returns once the response headers arrive.
     async fn execute(&self, request: RequestBuilder) -> Result<Response, CliError> {
+        let _spinner = Spinner::start("Waiting for the node");
         let response = request.send().await.map_err(|error| self.transport_error(&error))?;
         match &self.token_error {
             Some(error) if response.status() == StatusCode::UNAUTHORIZED => {
@@ -293,29 +298,32 @@ impl NodeClient {
         self.open_event_stream(self.url(path, &[]), body, start_timeout).await
     }
 
-    /// Streams a completion of `messages` from `/v1/chat/completions`.
+    /// Fetches the models of all backends.
     ///
     /// # Errors
-    /// Same as [`post_for_event_stream`](Self::post_for_event_stream).
-    pub(super) async fn chat(
+    /// Same as [`get_as`](Self::get_as).
+    pub(super) async fn models(&self) -> Result<Vec<DiscoveredModel>, CliError> {
+        Ok(self.get_as::<DiscoveredModelList>(&["inference", "models"]).await?.models)
+    }
+
+    /// Loads a model and returns its listed name. It stays loaded for `keep_alive_s` seconds without requests, by
+    /// default as the node is configured; 0 unloads it instead.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, or does not have the model or cannot load it.
+    pub(super) async fn load_model(
         &self,
         model: &str,
-        messages: &[Value],
-    ) -> Result<ChatCompletionStream, CliError> {
-        let body = json!({
-            "model": model, "messages": messages, "stream": true, "max_tokens": CHAT_TOKENS_MAX,
-        });
-        let mut url = self.url.clone();
-        if let Ok(mut segments) = url.path_segments_mut() {
-            segments.pop_if_empty().extend(["v1", "chat", "completions"]);
+        keep_alive_s: Option<u32>,
+    ) -> Result<String, CliError> {
+        #[derive(Deserialize)]
+        struct Loaded {
+            model: String,
         }
-        match self.open_event_stream(url, &body, CHAT_START_TIMEOUT).await {
-            Ok(events) => Ok(ChatCompletionStream(events)),
-            Err(CliError::Refused { status, body }) => {
-                Err(CliError::Refused { status, body: openai_error_to_native(&body) })
-            }
-            Err(error) => Err(error),
-        }
+        let body = json!({ "model": model, "keep_alive": keep_alive_s });
+        let url = self.root_url("api/generate");
+        let response = self.send_to_url(Method::POST, url, Some(&body), LOAD_TIMEOUT).await?;
+        Ok(self.parse::<Loaded>(&require_ok(response)?)?.model)
     }
 
     /// Opens a WebSocket and subscribes to the events of `topics`.
@@ -417,6 +425,12 @@ impl NodeClient {
 }
 
 impl NodeSseStream {
+    /// Returns the error for the stream of an answer that ends before its last event.
+    pub(super) fn ended_early_error() -> CliError {
+        let error = "the stream ended before the signed envelope arrived";
+        CliError::StreamInterrupted { body: json!({ "error": error, "code": "STREAM_ENDED" }) }
+    }
+
     /// Returns the next event, or `None` at the end of the stream.
     ///
     /// # Errors
@@ -443,29 +457,6 @@ impl NodeSseStream {
                 .map_err(|error| self.client.protocol_error(error.to_string()))?;
         }
     }
-}
-
-impl ChatCompletionStream {
-    /// Returns the next chat completion chunk, or `None` at the end. The last chunk carries the signed envelope in its
-    /// `bizra` field.
-    ///
-    /// # Errors
-    /// Fails if the stream times out or reports an error.
-    pub(super) async fn next(&mut self) -> Result<Option<Value>, CliError> {
-        let Some(event) = self.0.next().await? else { return Ok(None) };
-        // The only event that is not JSON is the final `[DONE]`.
-        let Ok(chunk) = serde_json::from_str::<Value>(&event.data) else { return Ok(None) };
-        if chunk.get("error").is_some() {
-            return Err(CliError::StreamInterrupted { body: openai_error_to_native(&chunk) });
-        }
-        Ok(Some(chunk))
-    }
-}
-
-/// Converts an OpenAI-style error body to the native `{error, code}` format.
-fn openai_error_to_native(body: &Value) -> Value {
-    let error = &body["error"];
-    json!({ "error": error["message"], "code": error["code"] })
 }
 
 impl NodeEventWebSocket {

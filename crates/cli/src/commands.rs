@@ -5,12 +5,12 @@ use std::path::Path;
 
 use bizra_api::actors::InjectFaultRequest;
 use bizra_api::envelope::EraseEnvelopesRequest;
-use bizra_api::federation::MachineName;
 use bizra_api::gates::GatesCheckRequest;
 use bizra_domain::fault::InjectableFault;
 use bizra_proof::json;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
@@ -22,11 +22,11 @@ use crate::args::{
 use crate::chaos::ChaosPlan;
 use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::envelope::{EnvelopeVerifyOptions, InclusionProofInputs};
-use crate::models::ModelsArgs;
+use crate::models::{ModelsArgs, ModelsCommand, everyday};
 use crate::{
-    agent, audit, backup, chain, chaos, constitution, doctor, engine, envelope, federation,
-    findings, generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
-    run as conversation, show, tlog, token, top,
+    agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation, findings,
+    generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
+    run as conversation, serve, show, tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -44,6 +44,8 @@ pub(crate) async fn run(
     let CommonArgs { url, ca, data_dir, token, json } = args.common;
     let target = NodeConnectionOptions { url, data_dir, token, ca };
     let mut say = CommandOutputStreams { out, errors, is_json: json };
+    // The dashboard owns the whole screen.
+    let _no_progress = (json || matches!(args.command, Command::Top)).then(Spinner::hidden);
     match dispatch(args.command, &target, &mut say).await {
         // The output is broken, so the error cannot be printed there.
         Err(CliError::Output(error)) => Err(CliError::Output(error)),
@@ -62,6 +64,17 @@ async fn dispatch(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match command {
+        Command::Serve(_) => serve::exec_server(),
+        Command::Run(args) => conversation::run(args, target, output).await,
+        Command::Pull(args) => models::run(ModelsCommand::Pull(args), target, output).await,
+        Command::List => everyday::list(target, output).await,
+        Command::Ps => everyday::list_loaded(target, output).await,
+        Command::Show { model } => everyday::show_model(&model, target, output).await,
+        Command::Stop { models } if models.is_empty() => serve::stop_node(target, output).await,
+        Command::Stop { models } => everyday::stop_models(&models, target, output).await,
+        Command::Rm { models, force } => {
+            everyday::remove_models(&models, force, target, output).await
+        }
         Command::Envelope(command) => run_envelope_command(command, target, output).await,
         Command::Log(LogCommand::Check { file, log_key }) => {
             let key = log_key.as_deref().map(envelope::parse_log_key).transpose()?;
@@ -92,9 +105,6 @@ async fn dispatch(
         Command::Usage { days } => {
             ledger::print_usage_report(days, &target.client()?, output).await
         }
-        Command::Pool(command) => {
-            ledger::run_pool_command(command, &target.client()?, output).await
-        }
         Command::Status => {
             let status = target.client()?.get(&["status"]).await?;
             output.print(&status, show::format_key_value_lines)
@@ -104,7 +114,6 @@ async fn dispatch(
         Command::Findings(args) => findings::run(args, &target.client()?, output).await,
         Command::Why => findings::print_failure_timeline(&target.client()?, output).await,
         Command::Top => top::run_dashboard(target, output).await,
-        Command::Run(args) => conversation::run(args, target, output).await,
         Command::Generate(args) => generate::run(args, &target.client()?, output).await,
         Command::Launch(args) => launch::run(args, target, output).await,
         Command::Models(ModelsArgs { command: Some(command) }) => {
@@ -125,11 +134,6 @@ async fn dispatch(
         Command::Identity(command) => identity::run_identity_command(command, target, output).await,
         Command::Patterns(command) => patterns::run(command, &target.client()?, output).await,
         Command::Federation(command) => federation::run(command, target, output).await,
-        Command::Genesis { command } => chain::run_genesis(command, target, output).await,
-        Command::Vote { command } => {
-            chain::run_vote_command(command, &target.client()?, output).await
-        }
-        Command::Block(command) => chain::run_block_command(command, target, output).await,
         Command::Invite(args) => federation::invite(args, &target.client()?, output).await,
         Command::Join { invitation } => {
             federation::join(&invitation.join(" "), &target.client()?, output).await
@@ -141,21 +145,6 @@ async fn dispatch(
         Command::Peers { command: Some(PeersCommand::Unblock { node }) } => {
             federation::set_member_blocked(&node, false, &target.client()?, output).await
         }
-        Command::Forgive { node } => {
-            federation::restore_member_trust(&node, &target.client()?, output).await
-        }
-        Command::Rename { name } => {
-            let renamed =
-                target.client()?.post(&["federation", "name"], &MachineName { name }).await?;
-            output.print(&renamed, show::format_key_value_lines)
-        }
-        Command::Remove { node } => {
-            federation::remove_member(&node, &target.client()?, output).await
-        }
-        Command::Compare { model, prompts } => {
-            crate::compare::run_compare_command(&model, prompts, &target.client()?, output).await
-        }
-        Command::Leave => federation::leave(&target.client()?, output).await,
         Command::Agent(command) => agent::run(command, target, output).await,
         Command::Preferences(command) => {
             preferences::run_preferences_command(command, target, output).await
@@ -181,7 +170,7 @@ impl CommandOutputStreams<'_> {
     pub(super) fn print(
         &mut self,
         answer: &Value,
-        show: impl Fn(&Value) -> String,
+        show: impl FnOnce(&Value) -> String,
     ) -> Result<u8, CliError> {
         let text = if self.is_json {
             printable::format_terminal_safe_json(answer, true)
@@ -202,7 +191,7 @@ impl CommandOutputStreams<'_> {
         show: impl FnOnce(&T) -> String,
     ) -> Result<u8, CliError> {
         let text = if self.is_json { String::new() } else { show(&client.parse(body)?) };
-        self.print(body, |_| text.clone())
+        self.print(body, |_| text)
     }
 
     /// Prints a JSON result and returns exit code 0 if its boolean field `key` is `true`, otherwise 1.
@@ -210,7 +199,7 @@ impl CommandOutputStreams<'_> {
         &mut self,
         answer: &Value,
         key: &str,
-        show: impl Fn(&Value) -> String,
+        show: impl FnOnce(&Value) -> String,
     ) -> Result<u8, CliError> {
         self.print(answer, show)?;
         Ok(u8::from(answer[key] != Value::Bool(true)))
@@ -240,7 +229,8 @@ async fn run_envelope_command(
                 witnesses.as_deref(),
             )?;
             let (mut input, at_ms) = (open_input(&file)?, at.as_millisecond());
-            let claims = EnvelopeVerifyOptions { requires_fresh: fresh, signer, log };
+            let claims =
+                EnvelopeVerifyOptions { requires_fresh: fresh, signer, log, omits_texts: false };
             Ok(envelope::verify(&mut *input, output.out, at_ms, &claims, output.is_json)?)
         }
         EnvelopeCommand::Inspect { file } => {
@@ -263,10 +253,11 @@ async fn run_envelope_command(
                 key,
                 all: all.then_some(true),
             };
-            let erased = target
-                .client()?
-                .post_with_timeout(&["pci", "envelopes", "erase"], &body, ERASE_TIMEOUT)
-                .await?;
+            let client = target.client()?;
+            let erasing =
+                client.post_with_timeout(&["pci", "envelopes", "erase"], &body, ERASE_TIMEOUT);
+            let erased =
+                Spinner::during("Erasing answers and rewriting the database", erasing).await?;
             output.print(&erased, show::format_key_value_lines)
         }
         EnvelopeCommand::Log { limit, since, after } => {

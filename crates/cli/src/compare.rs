@@ -1,9 +1,10 @@
-//! `bizra compare`: cross-checks the answers of members when this node lacks the model to verify them.
+//! `bizra federation compare`: cross-checks the answers of members when this node lacks the model to verify them.
 
 use bizra_api::inference::{InferenceGenerateRequest, PromptWithRoutingOptions};
 use bizra_api::parameters::GenerationParameters;
 use bizra_domain::gossip::Peer;
 use bizra_terminal::error::CliError;
+use bizra_terminal::spinner::Spinner;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
@@ -30,7 +31,7 @@ const TOPICS: [&str; 8] = [
     "the moon",
 ];
 
-/// Runs `bizra compare`. Returns exit code 0 if every peer gives the majority answer on more than half of the prompts.
+/// Runs `bizra federation compare`. Returns exit code 0 if every peer gives the majority answer on more than half of the prompts.
 pub(super) async fn run_compare_command(
     model: &str,
     mut prompts: Vec<String>,
@@ -52,9 +53,8 @@ pub(super) async fn run_compare_command(
         if !output.is_json {
             writeln!(output.errors, "{number}/{} {prompt}", prompts.len())?;
         }
-        rounds.push(
-            join_all(peers.iter().map(|peer| generate_on_peer(client, peer, model, prompt))).await,
-        );
+        let answers = join_all(peers.iter().map(|it| generate_on_peer(client, it, model, prompt)));
+        rounds.push(Spinner::during("Waiting for the members' answers", answers).await);
     }
     let machines: Vec<_> =
         (0..).zip(&peers).map(|(at, peer)| summarize_peer_agreement(peer, at, &rounds)).collect();

@@ -12,6 +12,7 @@ use bizra_domain::hardware::{
 use bizra_os::{machine, program};
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::installed_model_path;
+use bizra_terminal::spinner::Spinner;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -115,6 +116,7 @@ pub(super) async fn run(
         output.print(&answer, |_| format_findings_table(&findings))?;
         return Ok(u8::from(failed > 0));
     }
+    let spinner = Spinner::start("Checking this machine and its model servers");
     let machine = machine::detect_resources();
     let mut findings = checks::check_hardware(&machine);
     let flags =
@@ -161,6 +163,7 @@ pub(super) async fn run(
         "machine": machine_json(&machine),
         "advice": advice,
     });
+    drop(spinner);
     output.print(&answer, |_| format_report(&findings, failed))?;
     Ok(u8::from(failed > 0))
 }

@@ -1,7 +1,6 @@
 //! `bizra check-endpoint`: tests whether somebody else's server runs the model that it claims.
 
 use std::path::PathBuf;
-use std::pin::pin;
 use std::time::Instant;
 
 use bizra_backends::openai::OpenAiServer;
@@ -16,8 +15,9 @@ use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_engine::model::ModelSource;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use clap::Args;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::try_join_all;
 use jiff::Timestamp;
 use serde_json::json;
 
@@ -158,14 +158,12 @@ pub(super) async fn run(
     let (mut answers, mut weighed) = (Vec::new(), Vec::new());
     for batch in requests.chunks(PARALLEL) {
         // Checking waits for the whole batch, in case the server shares this machine's cores.
-        let claimed = pin!(
-            stream::iter(batch).map(|it| request_answer(&server, &name, it)).buffered(PARALLEL)
-        );
-        for (request, answer) in
-            batch.iter().zip(claimed.try_collect::<Vec<_>>().await.map_err(failed)?)
-        {
+        let requesting = try_join_all(batch.iter().map(|it| request_answer(&server, &name, it)));
+        let claimed = Spinner::during("Waiting for the server's answers", requesting).await;
+        for (request, answer) in batch.iter().zip(claimed.map_err(failed)?) {
             let began = Instant::now();
-            let checked = Box::pin(checker.check(request, &answer, Timestamp::now())).await;
+            let checking = checker.check(request, &answer, Timestamp::now());
+            let checked = Spinner::during("Running the model on an answer", checking).await;
             // Another count of prompt tokens excuses a mismatch only if the server may have its own chat template, and a
             // template does not make a fifth of the tokens impossible.
             let may_have_own_template = header.has_template && !server.is_llama_cpp();

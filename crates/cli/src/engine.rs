@@ -6,6 +6,7 @@ use bizra_config::{Config, EngineSelection};
 use bizra_domain::engine_build::LlamaCppBuild;
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::{format_size, install_llama_cpp_with_progress};
+use bizra_terminal::spinner::Spinner;
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use serde_json::{Value, json};
@@ -85,10 +86,14 @@ async fn run_speculative_decoding_tuning(
     tell(
         "Rewriting three files with and without speculative decoding. Keep the machine idle meanwhile.",
     );
+    let mut spinner = Some(Spinner::start("Measuring"));
     let tuned = tune_speculative_decoding(config, name, |ratio| {
-        tell(&format!("  {ratio:.2} times as fast"))
+        drop(spinner.take());
+        tell(&format!("  {ratio:.2} times as fast"));
+        spinner = Some(Spinner::start("Measuring"));
     })
     .await;
+    drop(spinner);
     let tuned = tuned.map_err(|error| CliError::Usage(error.to_string()))?;
     tell("The result applies from the node's next start if inference.edge.speculation is auto.");
     output.print(&json!(tuned), show::format_key_value_lines)

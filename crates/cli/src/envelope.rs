@@ -61,6 +61,8 @@ pub(crate) struct EnvelopeVerifyOptions {
     pub signer: Option<NodeId>,
     /// Inputs for verifying inclusion in a transparency log.
     pub log: InclusionProofInputs,
+    /// Whether the text report leaves out the question and the answer.
+    pub omits_texts: bool,
 }
 
 /// Parses `--signer`, a hex node id or public key, into a node id.
@@ -167,7 +169,7 @@ impl InclusionProofInputs {
                 counts.filter(|(found, of)| found + 1 >= quorum(*of).max(2)).max()
             else {
                 let error = if signed.note.contains("bizra-witness/") {
-                    "too few cosignatures from this federation; the witnesses may belong to another one or have been admitted later (see bizra block export)"
+                    "too few cosignatures from this federation; the witnesses may belong to another one or have been admitted later (see bizra federation block export)"
                 } else {
                     "this checkpoint has no cosignatures; if the answer is recent, export its proof again in a minute"
                 };
@@ -239,7 +241,7 @@ pub(crate) fn verify(
         write!(out, "{}", printable::format_terminal_safe_json(&report.to_json(), true))?;
     } else {
         for (_, bundle) in verified.iter().filter(|_| report.is_valid()) {
-            write_question_and_answer(out, bundle)?;
+            write_question_and_answer(out, bundle, expectations.omits_texts)?;
         }
         write_verify_report(out, &report)?;
     }
@@ -277,13 +279,17 @@ fn verify_envelope_or_bundle(
 }
 
 /// Prints the prompt and the answer from a verified bundle (an answer saved with its proofs), with their signed
-/// metadata.
-fn write_question_and_answer(out: &mut dyn Write, bundle: &Bundle) -> io::Result<()> {
+/// metadata; with `omits_texts`, only the metadata.
+fn write_question_and_answer(
+    out: &mut dyn Write,
+    bundle: &Bundle,
+    omits_texts: bool,
+) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
     // The bar keeps a text from imitating the lines of the report.
     let mut quote = |label: &str, text: &str| {
         let labels = [label].into_iter().chain(std::iter::repeat(""));
-        labels.zip(text.lines()).try_for_each(|(label, line)| {
+        labels.zip(text.lines()).filter(|_| !omits_texts).try_for_each(|(label, line)| {
             writeln!(out, "{label:<13} | {}", printable::escape_line(line))
         })
     };

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use bizra_api::chain::ChainStatus;
 use bizra_api::federation::{
-    FederationStatus, InviteRequest, InviteResponse, JoinRequest, PeerListResponse, ProposalPage,
+    FederationStatus, InviteRequest, InviteResponse, JoinRequest, MachineName, PeerListResponse,
+    ProposalPage,
 };
 use bizra_domain::chain::CommitCertificate;
 use bizra_domain::consensus::SignedProposalDecision;
@@ -14,12 +15,13 @@ use bizra_domain::gossip::Peer;
 use bizra_domain::gossip::roster::MemberRole;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use serde_json::{Value, json};
 
 use crate::args::{FederationCommand, InviteArgs};
 use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::commands::{CommandOutputStreams, read_json};
-use crate::show;
+use crate::{chain, compare, ledger, show};
 
 /// Length of an abbreviated node id, in hex digits. Also the shortest prefix that selects a peer.
 const SHORT_ID_DIGITS: usize = 8;
@@ -36,6 +38,27 @@ pub(super) async fn run(
             say.print(&status, show::format_key_value_lines)
         }
         FederationCommand::Peers => list_peers(&target.client()?, say).await,
+        FederationCommand::Remove { node } => remove_member(&node, &target.client()?, say).await,
+        FederationCommand::Rename { name } => {
+            let renamed =
+                target.client()?.post(&["federation", "name"], &MachineName { name }).await?;
+            say.print(&renamed, show::format_key_value_lines)
+        }
+        FederationCommand::Forgive { node } => {
+            restore_member_trust(&node, &target.client()?, say).await
+        }
+        FederationCommand::Compare { model, prompts } => {
+            compare::run_compare_command(&model, prompts, &target.client()?, say).await
+        }
+        FederationCommand::Leave => leave(&target.client()?, say).await,
+        FederationCommand::Genesis { command } => chain::run_genesis(command, target, say).await,
+        FederationCommand::Vote { command } => {
+            chain::run_vote_command(command, &target.client()?, say).await
+        }
+        FederationCommand::Block(command) => chain::run_block_command(command, target, say).await,
+        FederationCommand::Pool(command) => {
+            ledger::run_pool_command(command, &target.client()?, say).await
+        }
         FederationCommand::Propose { file } => {
             let proposal = read_json(&file)?;
             let client = target.client()?;
@@ -115,7 +138,7 @@ pub(super) async fn invite(
         let addresses = show::format_cell(&status.listen_addrs);
         writeln!(
             output.errors,
-            "This node accepts connections from members at {addresses} until you run bizra leave."
+            "This node accepts connections from members at {addresses} until you run bizra federation leave."
         )?;
     }
     if output.is_json || !(wait || std::io::stdout().is_terminal()) {
@@ -154,7 +177,9 @@ pub(super) async fn join(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let body = JoinRequest { invitation: invitation.to_owned() };
-    let joined = client.post(&["federation", "join"], &body).await?;
+    let joined =
+        Spinner::during("Connecting to the member", client.post(&["federation", "join"], &body))
+            .await?;
     output.print_response(client, &joined, |joined: &PeerListResponse| {
         let names: Vec<String> = joined.peers.iter().map(peer_label).collect();
         format!("Joined {}. bizra peers shows their models.\n", names.join(", "))
@@ -172,7 +197,7 @@ pub(super) async fn serving_peer_name(client: &NodeClient, response: &Value) -> 
 }
 
 /// Removes a member, given by name or node id prefix, and prints all members that were removed.
-pub(super) async fn remove_member(
+async fn remove_member(
     node: &str,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
@@ -183,7 +208,7 @@ pub(super) async fn remove_member(
     let after = fetch_peers(client).await?;
     let gone = before.iter().filter(|peer| after.iter().all(|it| it.peer_id != peer.peer_id));
     let gone: String = gone.map(|peer| format!("{} was removed.\n", peer_label(peer))).collect();
-    output.print(&removed, |_| gone.clone())
+    output.print(&removed, |_| gone)
 }
 
 /// Adds a federation member to this node's blocklist, or removes it from that list.
@@ -203,7 +228,7 @@ pub(super) async fn set_member_blocked(
 }
 
 /// Restores trust in a federation member whose answers failed verification.
-pub(super) async fn restore_member_trust(
+async fn restore_member_trust(
     node: &str,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
@@ -260,14 +285,13 @@ async fn lacks_quorum(client: &NodeClient) -> bool {
 }
 
 /// Leaves the federation.
-pub(super) async fn leave(
-    client: &NodeClient,
-    output: &mut CommandOutputStreams<'_>,
-) -> Result<u8, CliError> {
+async fn leave(client: &NodeClient, output: &mut CommandOutputStreams<'_>) -> Result<u8, CliError> {
     if lacks_quorum(client).await {
+        let status: FederationStatus = client.get_as(&["federation", "status"]).await?;
+        let id = show::format_cell(&status.node_id);
         writeln!(
             output.errors,
-            "No quorum is reachable to record this. If this node is a validator, the others must run: bizra vote expel NAME"
+            "No quorum is reachable to record this. If this node is a validator, the others must run: bizra federation vote expel {id}"
         )?;
     }
     let left = client.post(&["federation", "leave"], &json!({})).await?;

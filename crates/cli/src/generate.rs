@@ -7,11 +7,12 @@ use bizra_api::memory::AppliedMemory;
 use bizra_os::private_file;
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use clap::Args;
 use rustix::fs::Access;
 use serde_json::{Value, json};
 
-use crate::client::NodeClient;
+use crate::client::{NodeClient, NodeSseStream};
 use crate::commands::{CommandOutputStreams, json_object_omitting_none, text_or_stdin};
 use crate::federation::serving_peer_name;
 use crate::{patterns, show};
@@ -138,19 +139,8 @@ pub(super) async fn run(
         }
     };
     if let Some(out) = args.out {
-        let path =
-            ["pci", "envelope", answer["envelope"]["id"].as_str().unwrap_or_default(), "bundle"];
-        let parts = json!({ "request": (!args.no_question).then_some(&body), "response": answer });
-        let bundle = client.post(&path, &parts).await;
-        // An earlier version has no bundles. The response verifies too, so the answer is never lost.
-        if let Err(error) = &bundle {
-            writeln!(
-                say.errors,
-                "bizra: saving the response without question and log proof: {}",
-                error.to_text()
-            )?;
-        }
-        let mut saved = bundle.unwrap_or_else(|_| answer.clone());
+        let request = Some(&body).filter(|_| !args.no_question);
+        let mut saved = export_bundle(client, request, &answer, say).await?;
         if let (true, Some(fields)) = (args.no_question, saved.as_object_mut()) {
             fields.remove("salt");
         }
@@ -170,6 +160,26 @@ pub(super) async fn run(
     Ok(0)
 }
 
+/// Returns the bundle of `response`, with the question if `request` is given. If the node cannot provide one, warns and
+/// returns `response`, which verifies too, so that the answer is never lost.
+pub(super) async fn export_bundle(
+    client: &NodeClient,
+    request: Option<&Value>,
+    response: &Value,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<Value, CliError> {
+    let id = response["envelope"]["id"].as_str().unwrap_or_default();
+    let parts = json!({ "request": request, "response": response });
+    match client.post(&["pci", "envelope", id, "bundle"], &parts).await {
+        Ok(bundle) => Ok(bundle),
+        Err(error) => {
+            let error = error.to_text();
+            writeln!(output.errors, "bizra: the proof lacks the question and the log: {error}")?;
+            Ok(response.clone())
+        }
+    }
+}
+
 /// Prints a generated answer as it streams in, and returns the final response.
 async fn print_stream(
     client: &NodeClient,
@@ -177,7 +187,9 @@ async fn print_stream(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<Value, CliError> {
     let mut is_line_open = false;
+    let mut spinner = Some(Spinner::start("Waiting for the model"));
     let print = |piece: &str| {
+        drop(spinner.take());
         write!(output.out, "{}", printable::escape_multiline_text(piece))?;
         is_line_open = !piece.ends_with('\n') && (is_line_open || !piece.is_empty());
         output.out.flush()
@@ -201,7 +213,7 @@ pub(super) async fn stream_generation(
         client.post_for_event_stream(&["inference", "generate"], body, start_timeout).await?;
     while let Some(event) = events.next().await? {
         let data: Value = serde_json::from_str(&event.data)
-            .map_err(|_| stream_error("stream event is not valid JSON"))?;
+            .map_err(|_| client.protocol_error("stream event is not valid JSON".to_owned()))?;
         match event.name.as_str() {
             "token" => on_text(data["text"].as_str().unwrap_or_default())?,
             "done" => return Ok(data),
@@ -210,9 +222,5 @@ pub(super) async fn stream_generation(
             _ => {}
         }
     }
-    Err(stream_error("the stream ended before the signed envelope arrived"))
-}
-
-fn stream_error(reason: &str) -> CliError {
-    CliError::StreamInterrupted { body: json!({ "error": reason, "code": "STREAM_ENDED" }) }
+    Err(NodeSseStream::ended_early_error())
 }

@@ -6,7 +6,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
+use bizra_api::inference::DiscoveredModel;
 use bizra_os::program::find_executable;
 use bizra_terminal::error::CliError;
 use clap::{Args, ValueEnum};
@@ -74,8 +74,8 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = target.client()?;
-    let listed: DiscoveredModelList = client.get_as(&["inference", "models"]).await?;
-    let model = choose_model(&listed.models, args.model.as_deref())?;
+    let models = client.models().await?;
+    let model = choose_model(&models, args.model.as_deref())?;
     let (name, context) = (model.name.as_str(), model.context_length.map(|tokens| tokens as u64));
     if let Some(context) = context.filter(|context| *context < RECOMMENDED_CONTEXT_TOKENS) {
         writeln!(
@@ -225,13 +225,11 @@ mod tests {
 
     #[test]
     fn the_first_model_that_calls_tools_is_chosen_unless_one_is_named() {
-        let model = |name: &str, calls_tools: bool, available: bool| -> DiscoveredModel {
-            let model = json!({
-                "name": name, "calls_tools": calls_tools, "available": available, "tier": "Edge",
-                "backend": "edge", "loaded": false, "reads_images": false, "decides": false,
-                "capabilities": [], "last_seen": 0,
-            });
-            serde_json::from_value(model).unwrap()
+        let model = |name: &str, calls_tools, available| DiscoveredModel {
+            name: name.to_owned(),
+            calls_tools,
+            available,
+            ..DiscoveredModel::default()
         };
         let models = [model("a", false, true), model("b", true, false), model("c", true, true)];
         let chosen = |asked| choose_model(&models, asked).ok().map(|model| model.name.clone());

@@ -1,4 +1,4 @@
-//! `bizra keys`, `bizra usage` and `bizra pool`: API keys, quotas and usage accounting.
+//! `bizra keys`, `bizra usage` and `bizra federation pool`: API keys, quotas and usage accounting.
 
 use bizra_api::ledger::{
     ApiKeyList, ApiKeyStatus, CreatedApiKey, MemberBalance, MemberUsageBalances, UsageReport,

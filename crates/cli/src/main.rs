@@ -23,11 +23,13 @@ mod launch;
 mod ledger;
 mod manual;
 mod models;
+mod parse;
 mod patterns;
 mod preferences;
 mod replay;
 mod report;
 mod run;
+mod serve;
 mod show;
 mod target;
 mod tlog;
@@ -39,16 +41,14 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use bizra_terminal::error::CliError;
-use clap::Parser;
 
-use crate::args::BizraArgs;
 use crate::commands::run;
 
 fn main() -> ExitCode {
     if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
     }
-    let args = match BizraArgs::try_parse() {
+    let args = match parse::parse(std::env::args_os().collect()) {
         Ok(args) => args,
         Err(shown) if shown.use_stderr() && std::env::args_os().any(|arg| arg == "--json") => {
             let text = shown.render().to_string();

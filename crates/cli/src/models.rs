@@ -14,6 +14,7 @@ use bizra_backends::models::{
 };
 use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
+use bizra_domain::model_store::hub::HuggingFaceModelRef;
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing};
 use bizra_domain::model_store::pulls::{PullInfo, PullState};
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
@@ -23,6 +24,7 @@ use bizra_terminal::fetch::{
     PROGRESS_INTERVAL, ProgressDisplay, format_size, offer_llama_cpp_install, pull_with_progress,
     with_progress,
 };
+use bizra_terminal::spinner::Spinner;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -32,6 +34,8 @@ use crate::commands::CommandOutputStreams;
 use crate::federation::fetch_peers;
 use crate::show;
 use crate::target::running_node_address;
+
+pub(crate) mod everyday;
 
 #[derive(Debug, Args)]
 pub(super) struct ModelsArgs {
@@ -44,14 +48,7 @@ pub(super) enum ModelsCommand {
     /// List installed models and those that can be pulled
     List,
     /// Download or update a model; resumes an interrupted pull
-    Pull {
-        /// hf.co/OWNER/REPO, optionally with :QUANT; or a name from bizra models list
-        #[arg(value_parser = parse_model_name_arg)]
-        name: ModelName,
-        /// Download from this federation member instead of the model hub
-        #[arg(long, value_name = "MEMBER")]
-        from: Option<String>,
-    },
+    Pull(PullArgs),
     /// Import a GGUF file with its shards and vision projector, or convert a safetensors directory
     Import {
         /// GGUF file, first shard, or safetensors directory
@@ -80,7 +77,22 @@ pub(super) enum ModelsCommand {
     },
 }
 
-fn parse_model_name_arg(text: &str) -> Result<ModelName, String> {
+#[derive(Debug, Args)]
+pub(super) struct PullArgs {
+    /// hf.co/OWNER/REPO, optionally with :QUANT; or a name from bizra models list
+    #[arg(value_name = "MODEL", value_parser = parse_model_name_arg)]
+    name: ModelName,
+    /// Download from this federation member instead of the model hub
+    #[arg(long, value_name = "MEMBER")]
+    from: Option<String>,
+}
+
+/// Returns the name under which the node lists a Hugging Face model, or any other `name` unchanged.
+pub(super) fn canonical_name(name: &str) -> String {
+    HuggingFaceModelRef::parse(name).map_or_else(|| name.to_owned(), |it| it.to_string())
+}
+
+pub(super) fn parse_model_name_arg(text: &str) -> Result<ModelName, String> {
     // A bare OWNER/REPO can only be a Hugging Face repository.
     let has_host = text.starts_with("hf.co/") || text.starts_with("huggingface.co/");
     let short = ModelName::parse(&format!("hf.co/{text}")).ok().filter(|_| !has_host);
@@ -94,19 +106,16 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if target.url.is_some() {
-        return run_models_command_via_api(command, &target.client()?, output).await;
+        return run_models_command_via_api(command, target, output).await;
     }
     let config = target.config()?;
-    let store = ModelStore::from_config(&config);
-    let catalogue = load_catalogue(config.inference.models.catalogue.as_deref())?;
+    let (store, catalogue) = open_store(&config)?;
     match command {
         ModelsCommand::List => {
-            let models = store.list(&catalogue)?;
-            let listing =
-                ModelStoreListing { models, free_bytes: store.free_bytes(), pulls: Vec::new() };
+            let listing = fetch_store_listing(target).await?;
             output.print(&json!(listing), |_| format_model_table(&listing))
         }
-        ModelsCommand::Pull { name, from } => {
+        ModelsCommand::Pull(PullArgs { name, from }) => {
             // Only the node can reach members, and only this process has the user's HF_TOKEN.
             let has_token =
                 std::env::var_os("HF_TOKEN").is_some() && name.hub_reference().is_some();
@@ -116,10 +125,12 @@ pub(super) async fn run(
                 return pull_on_node(&name, from, &target.client()?, output).await;
             }
             let hub = HubClient::from_config(&config.inference.models)?;
+            let spinner = Spinner::start("Looking up the model");
             let plan = match from {
                 Some(from) => PullPlan::from_peer(&hub, &name, &from).await?,
                 None => PullPlan::resolve(&store, &hub, &catalogue, &name).await?,
             };
+            drop(spinner);
             let installed =
                 pull_with_progress(&plan, &store, &hub, output.is_json, output.errors).await?;
             print_model_and_offer_llama_cpp(&config, &installed, output).await
@@ -141,12 +152,41 @@ pub(super) async fn run(
             })
         }
         ModelsCommand::Rm { name, force } => {
-            let removed = store.remove(&name, &catalogue, force)?;
-            let bytes_freed = removed.bytes_freed;
-            let answer = json!(RemoveModelResponse { name, removed: true, bytes_freed });
-            output.print(&answer, show::format_key_value_lines)
+            output.print(&remove_model(&name, force, target).await?, show::format_key_value_lines)
         }
     }
+}
+
+fn open_store(config: &Config) -> Result<(ModelStore, ModelCatalogue), CliError> {
+    let catalogue = load_catalogue(config.inference.models.catalogue.as_deref())?;
+    Ok((ModelStore::from_config(config), catalogue))
+}
+
+/// Lists the model store and the catalogue: those of the node at `--url`, or else those of the data directory.
+async fn fetch_store_listing(
+    target: &NodeConnectionOptions,
+) -> Result<ModelStoreListing, CliError> {
+    if target.url.is_some() {
+        return target.client()?.get_as(&["models"]).await;
+    }
+    let (store, catalogue) = open_store(&target.config()?)?;
+    let models = store.list(&catalogue)?;
+    Ok(ModelStoreListing { models, free_bytes: store.free_bytes(), pulls: Vec::new() })
+}
+
+/// Removes a model from the node at `--url`, or else from the data directory. Returns a [`RemoveModelResponse`].
+async fn remove_model(
+    name: &ModelName,
+    force: bool,
+    target: &NodeConnectionOptions,
+) -> Result<Value, CliError> {
+    if target.url.is_some() {
+        let body = RemoveModelRequest { name: name.as_str().to_owned(), force };
+        return target.client()?.post(&["models", "remove"], &body).await;
+    }
+    let (store, catalogue) = open_store(&target.config()?)?;
+    let bytes_freed = store.remove(name, &catalogue, force)?.bytes_freed;
+    Ok(json!(RemoveModelResponse { name: name.clone(), removed: true, bytes_freed }))
 }
 
 async fn has_federation_peers(target: &NodeConnectionOptions) -> bool {
@@ -169,14 +209,17 @@ async fn print_model_and_offer_llama_cpp(
 /// Runs a subcommand through the API of the node given by `--url`.
 async fn run_models_command_via_api(
     command: ModelsCommand,
-    client: &NodeClient,
+    target: &NodeConnectionOptions,
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
+    let client = &target.client()?;
     match command {
         ModelsCommand::List => {
             say.print_response(client, &client.get(&["models"]).await?, format_model_table)
         }
-        ModelsCommand::Pull { name, from } => pull_on_node(&name, from, client, say).await,
+        ModelsCommand::Pull(PullArgs { name, from }) => {
+            pull_on_node(&name, from, client, say).await
+        }
         ModelsCommand::Import { .. } => {
             let text = "cannot import remotely; run this on the node's machine, without --url";
             Err(CliError::Usage(text.to_owned()))
@@ -188,23 +231,30 @@ async fn run_models_command_via_api(
             Ok(u8::from(found["ok"] != true))
         }
         ModelsCommand::Rm { name, force } => {
-            let body = RemoveModelRequest { name: name.as_str().to_owned(), force };
-            say.print(
-                &client.post(&["models", "remove"], &body).await?,
-                show::format_key_value_lines,
-            )
+            say.print(&remove_model(&name, force, target).await?, show::format_key_value_lines)
         }
     }
 }
 
-/// Starts a model download on the node and shows its progress until it ends. If the CLI is interrupted, the download
-/// continues on the node.
 async fn pull_on_node(
     name: &ModelName,
     from: Option<String>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
+    let (pull, body) = await_pull_on_node(name, from, client, output).await?;
+    output.print(&body, show::format_key_value_lines)?;
+    Ok(u8::from(pull.state != PullState::Done))
+}
+
+/// Starts a model download on the node and shows its progress until it ends. Returns its final state, and the response
+/// that reported it. If the CLI is interrupted, the download continues on the node.
+pub(super) async fn await_pull_on_node(
+    name: &ModelName,
+    from: Option<String>,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<(PullInfo, Value), CliError> {
     let request = ModelPullRequest { name: name.as_str().to_owned(), from };
     let mut body = client.post(&["models", "pull"], &request).await?;
     let mut pull: PullInfo = client.parse(&body)?;
@@ -220,9 +270,7 @@ async fn pull_on_node(
         body = client.get(&["models", "pulls", &id]).await?;
         pull = client.parse(&body)?;
     }
-    drop(display);
-    output.print(&body, show::format_key_value_lines)?;
-    Ok(u8::from(pull.state != PullState::Done))
+    Ok((pull, body))
 }
 
 async fn import(

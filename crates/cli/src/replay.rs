@@ -30,6 +30,7 @@ use bizra_terminal::args::PARSE_REQUEST_ARGUMENT;
 use bizra_terminal::error::CliError;
 use bizra_terminal::fetch::installed_model_path;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -124,7 +125,8 @@ pub(super) async fn run(
             };
             // Some chat templates include the current date.
             let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
-            test.run(&bundle, &questions, args.model, made).await
+            let testing = test.run(&bundle, &questions, args.model, made);
+            Spinner::during("Running the model on the answer", testing).await
         }
     };
     let verb = if method == ProvenanceCheckMethod::Check { "accepted" } else { "reproduced" };

@@ -1,204 +1,243 @@
-//! `bizra run`: interactive chat in the terminal. Starts a temporary node if none is running.
+//! `bizra run`: a chat in the terminal, or the answer to one prompt. Starts a temporary node if none is running.
 
-use std::io::{BufRead, IsTerminal, stdin};
-use std::os::unix::process::CommandExt;
+use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
 use bizra_domain::inference::DEMO_NAME;
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::model_store::hub::HuggingFaceModelRef;
-use bizra_os::program::{find_sibling_binary, with_parent_death_signal};
-use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{download_model_if_missing, is_pullable};
+use bizra_domain::model_store::pulls::PullState;
+use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
+use bizra_terminal::fetch::{confirm, download_model_if_missing, is_pullable};
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use clap::Args;
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::{Value, json};
-use tokio::signal::ctrl_c;
+use conversation::Conversation;
+use editor::{HELP, LineEditor, split_command, strip_block_quotes};
+use jiff::Timestamp;
 
 use crate::client::NodeClient;
-use crate::commands::CommandOutputStreams;
+use crate::commands::{CommandOutputStreams, read_text};
+use crate::models::{self, canonical_name, everyday};
+use crate::serve::ChildNode;
 use crate::target::{NodeConnectionOptions, running_node_address};
 
-/// Timeout for node startup, which does not include loading the model.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+mod conversation;
+mod editor;
 
-/// Interval for polling whether the node has started.
-const START_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Model name that lets the node choose.
+const AUTO: &str = "auto";
+
+const EXAMPLES: &str = "\
+Examples:
+  bizra run smollm2-135m-instruct              chat; /help lists the commands
+  bizra run \"Why is the sky blue?\"             one answer of the default model
+  git diff | bizra run MODEL \"Review this.\"    standard input is put before the prompt";
 
 /// Arguments of `bizra run`.
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub(super) struct RunArgs {
     /// Model name, hf.co/OWNER/REPO, or GGUF file; a missing model is downloaded after confirmation [default: the
     /// node's default model]
     model: Option<String>,
+    /// Prompt to answer instead of starting a chat; an empty one only loads the model
+    prompt: Vec<String>,
     /// System prompt
     #[arg(long, value_name = "TEXT")]
     system: Option<String>,
     /// Download the model without asking
     #[arg(long, short)]
     yes: bool,
+    /// Do not keep the typed messages in the file chat-history of the data directory
+    #[arg(long)]
+    no_history: bool,
 }
 
-/// Runs the interactive chat of `bizra run` until standard input ends, and returns the exit code.
+/// Runs `bizra run` and returns the exit code.
 ///
 /// # Errors
-/// Fails if no node can be found or started, or on a terminal I/O error.
+/// Fails if no node can be found or started, if it rejects a single prompt, or on a terminal I/O error.
 pub(super) async fn run(
     args: RunArgs,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
+    let RunArgs { mut model, mut prompt, system, yes, no_history } = args;
+    // The model is optional, and no name of one contains a space.
+    let is_prompt = |it: &mut String| it.contains(char::is_whitespace) && !Path::new(it).exists();
+    prompt.splice(..0, model.take_if(is_prompt));
+    let is_chat = prompt.is_empty() && stdin().is_terminal();
+    if is_chat && output.is_json {
+        return Err(CliError::Usage("--json needs a prompt or piped input".to_owned()));
+    }
+
     let data_dir = target.config()?.node.data_dir;
-    let is_there = target.url.is_some() || running_node_address(&data_dir)?.is_some();
-    if is_there
-        && target.url.is_none()
-        && let Some(model) = &args.model
-        // Other names refer to the node's own models or to those of a model server.
-        && is_pullable(&target.config()?, model)?
-        && !is_model_served(&target.client()?, model).await
-    {
-        find_or_download_model(model, target, args.yes).await?;
+    let mut _temporary_node = None;
+    if target.url.is_none() && running_node_address(&data_dir)?.is_none() {
+        // The model becomes the node's default.
+        let file = match model.take_if(|it| it != AUTO) {
+            Some(model) => find_or_download_model(&model, target, yes).await?,
+            None => None,
+        };
+        _temporary_node = Some(ChildNode::start(&data_dir, file).await?);
     }
-    if is_there && let Some(file) = args.model.as_ref().filter(|model| Path::new(model).is_file()) {
-        return Err(CliError::Usage(format!(
-            "a node is already running, so --model cannot take a file; import the file first: bizra models import {file}"
-        )));
+    let client = target.client()?;
+    if let Some(model) = &model {
+        offer_pull(model, yes, target, output).await?;
     }
-    let _started = match is_there {
-        true => None,
-        false => Some(ChildNode::start(&args, target, &data_dir).await?),
-    };
-    // A node started by this command already has the model as its default.
-    let model = args.model.filter(|_| is_there).unwrap_or_else(|| "auto".to_owned());
-    let model =
-        HuggingFaceModelRef::parse(&model).map_or_else(|| model.clone(), |it| it.to_string());
-    let client = match target.url {
-        Some(_) => target.client()?,
-        None => NodeConnectionOptions { data_dir: Some(data_dir), ..target.clone() }.client()?,
-    };
-    if model == "auto" && has_only_demo_model(&client).await {
+    let model = model.map_or(AUTO.to_owned(), |it| canonical_name(&it));
+    if model == AUTO && client.models().await?.iter().all(|it| it.name == DEMO_NAME) {
         writeln!(
-            say.errors,
+            output.errors,
             "Only the built-in demo model is available, and its answers are meaningless.\n\
              For a real one: bizra run smollm2-135m-instruct. bizra doctor recommends one for this machine."
         )?;
     }
-    let mut messages = Vec::new();
-    messages.extend(args.system.map(|text| json!({ "role": "system", "content": text })));
-    let is_terminal = stdin().is_terminal();
-    if is_terminal {
-        writeln!(say.errors, "Ctrl-C stops an answer, Ctrl-D or /bye ends the conversation.")?;
+    let mut conversation = Conversation::new(client, model, system);
+    if is_chat {
+        let editor = LineEditor::new(Some(&*data_dir).filter(|_| !no_history))?;
+        return chat(conversation, editor, output).await;
     }
-    loop {
-        if is_terminal {
-            write!(say.out, "> ")?;
-            say.out.flush()?;
-        }
-        let Some(line) = read_line().await? else { break };
-        match line.trim() {
-            "" => continue,
-            "/bye" | "/exit" | "/quit" => break,
-            "/help" | "/?" => {
-                writeln!(say.errors, "Type a message. Ctrl-C stops an answer, /bye ends.")?;
-                continue;
-            }
-            _ => {}
-        }
-        messages.push(json!({ "role": "user", "content": line.trim_end() }));
-        let mut text = String::new();
-        let answering = async {
-            loop {
-                match stream_answer(&client, &model, &messages, &mut text, say).await {
-                    Err(error)
-                        if error.code() == CONTEXT_LENGTH_EXCEEDED
-                            && drop_oldest_message_pair(&mut messages) => {}
-                    answered => return answered,
-                }
-            }
+
+    let piped = if stdin().is_terminal() { String::new() } else { read_text(Path::new("-"))? };
+    let prompt = format!("{}\n\n{}", piped.trim_end(), prompt.join(" "));
+    let prompt = prompt.trim_matches('\n');
+    if prompt.trim().is_empty() {
+        let model = load_model(&conversation.client, &conversation.model).await?;
+        return output.print(&serde_json::json!({ "model": model }), |_| String::new());
+    }
+    match conversation.ask(prompt, output).await? {
+        Some(response) => output.print(response, |_| String::new()),
+        None => Ok(EXIT_INTERRUPTED),
+    }
+}
+
+/// Reads messages and commands until the user ends the chat.
+async fn chat(
+    mut conversation: Conversation,
+    mut editor: LineEditor,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    let name = load_model(&conversation.client, &conversation.model).await?;
+    writeln!(output.errors, "Chatting with {name}. /help lists the commands, Ctrl-D exits.")?;
+    while let Some((same_editor, input)) = editor.read().await? {
+        editor = same_editor;
+        let outcome = match (split_command(&input), strip_block_quotes(&input)) {
+            (Some(("bye" | "exit" | "quit", _)), _) => break,
+            (Some((name, argument)), _) => tokio::select! {
+                outcome = run_command(name, argument, &mut conversation, output) => outcome,
+                _ = tokio::signal::ctrl_c() => Ok(()),
+            },
+            (None, "") => continue,
+            (None, message) => conversation.ask(message, output).await.map(drop),
         };
-        let answered = tokio::select! {
-            answered = answering => answered,
-            interrupted = ctrl_c() => interrupted.map_err(CliError::from),
-        };
-        writeln!(say.out)?;
-        say.out.flush()?;
-        if let Err(error) = answered {
-            writeln!(say.errors, "bizra: {}", error.to_text())?;
-            // Drop the unanswered message from the history.
-            messages.pop();
-            if !is_terminal {
-                return Ok(error.exit_code());
-            }
-            continue;
+        match outcome {
+            Err(CliError::Output(error)) => return Err(error.into()),
+            Err(error) => writeln!(output.errors, "bizra: {}", error.to_text())?,
+            Ok(()) => {}
         }
-        messages.push(json!({ "role": "assistant", "content": text }));
+        writeln!(output.out)?;
     }
     Ok(0)
 }
 
-/// Whether the built-in demo model is the node's only model.
-async fn has_only_demo_model(client: &NodeClient) -> bool {
-    let models = fetch_models(client).await;
-    !models.is_empty() && models.iter().all(|model| model.name == DEMO_NAME)
-}
-
-/// Fetches the models of all backends; none if the request fails.
-async fn fetch_models(client: &NodeClient) -> Vec<DiscoveredModel> {
-    let listed = client.get_as::<DiscoveredModelList>(&["inference", "models"]).await;
-    listed.map(|it| it.models).unwrap_or_default()
-}
-
-/// Error code for a conversation that exceeds the context window.
-pub(super) const CONTEXT_LENGTH_EXCEEDED: &str = "context_length_exceeded";
-
-/// Removes the oldest user message and its answer. Returns `false` if only the last user message is left.
-pub(super) fn drop_oldest_message_pair(messages: &mut Vec<Value>) -> bool {
-    let first = messages.iter().position(|message| message["role"] != "system");
-    let Some(first) = first.filter(|first| first + 2 < messages.len()) else { return false };
-    messages.drain(first..first + 2);
-    true
-}
-
-/// Streams an answer to the terminal and appends it to `text`.
-async fn stream_answer(
-    client: &NodeClient,
-    model: &str,
-    messages: &[Value],
-    text: &mut String,
-    say: &mut CommandOutputStreams<'_>,
+/// Runs the slash command `/name argument`. Ollama's `/set system` and `/load` work too.
+async fn run_command(
+    name: &str,
+    argument: &str,
+    conversation: &mut Conversation,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<(), CliError> {
-    let mut answer = client.chat(model, messages).await?;
-    let mut is_cut = false;
-    while let Some(chunk) = answer.next().await? {
-        is_cut |= chunk["choices"][0]["finish_reason"] == "length";
-        let piece = chunk["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
-        text.push_str(piece);
-        write!(say.out, "{}", printable::escape_multiline_text(piece))?;
-        say.out.flush()?;
-    }
-    if is_cut {
-        write!(say.errors, "\n(Truncated at the token limit. Ask the model to continue.)")?;
-    }
-    Ok(())
+    let (name, argument) = match (name, argument.strip_prefix("system ")) {
+        ("set", Some(text)) => ("system", text.trim_start()),
+        _ => (name, argument),
+    };
+    let reply = match (name, argument) {
+        ("help" | "?", _) => HELP.trim_end().to_owned(),
+        ("clear", _) => {
+            conversation.clear();
+            "Started a new conversation.".to_owned()
+        }
+        ("system", "") => conversation.system.clone().unwrap_or("No system prompt.".to_owned()),
+        ("system", text) => {
+            let text = Some(strip_block_quotes(text)).filter(|it| !matches!(*it, "" | "\"\""));
+            conversation.system = text.map(str::to_owned);
+            format!("{} the system prompt.", if text.is_some() { "Set" } else { "Removed" })
+        }
+        ("model" | "load", "") => {
+            let models = conversation.client.models().await?;
+            let usable =
+                models.iter().filter(|it| it.capabilities.iter().any(|it| it == "completion"));
+            let names = [AUTO].into_iter().chain(usable.map(|it| it.name.as_str()));
+            let mark = |name| if is_same_model(name, &conversation.model) { '*' } else { ' ' };
+            names.map(|name| format!("{} {name}", mark(name))).collect::<Vec<_>>().join("\n")
+        }
+        ("model" | "load", model) => {
+            let model = canonical_name(model);
+            let name = load_model(&conversation.client, &model).await?;
+            conversation.switch_model(model);
+            format!("Continuing with {name}.")
+        }
+        ("save", file) => {
+            let dated = || Timestamp::now().strftime("chat-%Y%m%d-%H%M%S.md").to_string().into();
+            let file = path_argument(file).unwrap_or_else(dated);
+            conversation.save(&file)?;
+            format!("Saved {}.", file.display())
+        }
+        ("proof", file) => return conversation.prove(path_argument(file).as_deref(), output).await,
+        _ => return Err(CliError::Usage(format!("unknown command /{name}; /help lists them"))),
+    };
+    Ok(writeln!(output.out, "{}", printable::escape_multiline_text(&reply))?)
 }
 
-/// Reads a line from standard input, or returns `None` at EOF. Ctrl-C is ignored while waiting.
-async fn read_line() -> Result<Option<String>, CliError> {
-    let reading = tokio::task::spawn_blocking(|| {
-        let mut line = String::new();
-        stdin().lock().read_line(&mut line).map(|bytes| (bytes > 0).then_some(line))
-    });
-    tokio::pin!(reading);
-    loop {
-        tokio::select! {
-            line = &mut reading => return Ok(line.map_err(std::io::Error::other)??),
-            _ = ctrl_c() => {}
+/// Parses the file name after a slash command, where no shell expands `~`; `None` if it is empty.
+fn path_argument(text: &str) -> Option<PathBuf> {
+    match text.strip_prefix("~/").zip(std::env::home_dir()) {
+        Some((rest, home)) => Some(home.join(rest)),
+        None => (!text.is_empty()).then(|| text.into()),
+    }
+}
+
+/// Loads a model ahead of the first message, and returns its listed name, escaped for the terminal.
+async fn load_model(client: &NodeClient, model: &str) -> Result<String, CliError> {
+    let name = Spinner::during("Loading the model", client.load_model(model, None)).await?;
+    Ok(printable::escape_line(&name))
+}
+
+/// Offers to download `model` if the running node lacks it. The node itself reports a name that cannot be pulled.
+async fn offer_pull(
+    model: &str,
+    assume_yes: bool,
+    target: &NodeConnectionOptions,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<(), CliError> {
+    let (client, name) = (target.client()?, canonical_name(model));
+    if client.models().await?.iter().any(|it| it.available && is_same_model(&it.name, &name)) {
+        return Ok(());
+    }
+    if Path::new(model).is_file() {
+        return Err(CliError::Usage(format!(
+            "a running node cannot load a file; import it first: bizra models import {model}"
+        )));
+    }
+    if target.url.is_none() {
+        if is_pullable(&target.config()?, &name)? {
+            find_or_download_model(&name, target, assume_yes).await?;
+        }
+        return Ok(());
+    }
+    let listed = everyday::find_stored(&name, target).await.map(|it| it.name);
+    let on_hub = models::parse_model_name_arg(&name).ok().filter(|it| it.hub_reference().is_some());
+    let question = format!("The node does not have {name}. Download it there now?");
+    if let Some(name) = listed.or(on_hub)
+        && (assume_yes || confirm(&question)? == Some(true))
+    {
+        let (pull, _) = models::await_pull_on_node(&name, None, &client, output).await?;
+        if let Some(reason) = pull.reason.filter(|_| pull.state != PullState::Done) {
+            return Err(CliError::Usage(format!("the download failed: {reason}")));
         }
     }
+    Ok(())
 }
 
 /// Resolves `model` to a file, downloading it first if it is in the catalogue but not installed.
@@ -208,90 +247,12 @@ async fn find_or_download_model(
     assume_yes: bool,
 ) -> Result<Option<PathBuf>, CliError> {
     let mut config = target.config()?;
-    config.inference.edge.model = Some(model.into());
+    let is_file = Path::new(model).exists() || model.ends_with(".gguf");
+    config.inference.edge.model =
+        Some(if is_file { model.into() } else { canonical_name(model).into() });
     // `download_model_if_missing` starts its own runtime, which is not allowed inside an async task.
     let finding = tokio::task::spawn_blocking(move || {
         download_model_if_missing(&mut config, assume_yes).map(|()| config.inference.edge.model)
     });
     finding.await.map_err(std::io::Error::other)?
-}
-
-/// Child node process that is stopped on drop.
-struct ChildNode(Child);
-
-impl ChildNode {
-    async fn start(
-        args: &RunArgs,
-        target: &NodeConnectionOptions,
-        data_dir: &Path,
-    ) -> Result<Self, CliError> {
-        let model = match &args.model {
-            Some(model) => find_or_download_model(model, target, args.yes).await?,
-            None => None,
-        };
-
-        let program = find_sibling_binary("bizra-api").ok_or_else(|| {
-            CliError::Usage(
-                "bizra-api not found next to bizra or in PATH; cargo build --release builds both"
-                    .to_owned(),
-            )
-        })?;
-        let mut command = Command::new(&program);
-        command.arg("--data-dir").arg(data_dir).args(["--port", "0"]);
-        if let Some(model) = model {
-            command.arg("--model").arg(model);
-        }
-        // Request errors are printed in the chat, so the node need not log them.
-        command.env("BIZRA_LOG__FILTER", "error,bizra_omega::http=off");
-        // The node gets SIGTERM when this thread exits. It is the main thread, so that covers any exit of the process.
-        let mut command = with_parent_death_signal(command, "TERM");
-        // Its own group, so that Ctrl-C stops an answer and not the node.
-        command.stdin(Stdio::null()).process_group(0);
-        let child = command.spawn().map_err(|error| {
-            CliError::Usage(format!("failed to start {}: {error}", program.display()))
-        })?;
-        let mut node = Self(child);
-        let began = Instant::now();
-        while began.elapsed() < START_TIMEOUT {
-            if let Some(status) = node.0.try_wait()? {
-                return Err(CliError::Usage(format!("the node exited during startup: {status}")));
-            }
-            if matches!(running_node_address(data_dir), Ok(Some(_))) {
-                return Ok(node);
-            }
-            tokio::time::sleep(START_POLL_INTERVAL).await;
-        }
-        Err(CliError::Usage(format!("the node did not start within {} s", START_TIMEOUT.as_secs())))
-    }
-}
-
-impl Drop for ChildNode {
-    fn drop(&mut self) {
-        // Shut down gracefully and wait, so that the next node finds the data directory unlocked.
-        if let Some(id) = i32::try_from(self.0.id()).ok().and_then(Pid::from_raw) {
-            let _ = kill_process(id, Signal::TERM);
-        }
-        let _ = self.0.wait();
-    }
-}
-
-/// Whether one of the node's backends already serves a model with this name.
-async fn is_model_served(client: &NodeClient, name: &str) -> bool {
-    fetch_models(client).await.iter().any(|it| it.available && is_same_model(&it.name, name))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_oldest_is_forgotten_first_and_the_question_never() {
-        let message = |role: &str, text: &str| json!({ "role": role, "content": text });
-        let (system, last) = (message("system", "s"), message("user", "last"));
-        let mut messages = vec![system.clone(), message("user", "a"), message("assistant", "b")];
-        messages.push(last.clone());
-        assert!(drop_oldest_message_pair(&mut messages));
-        assert_eq!(messages, [system, last]);
-        assert!(!drop_oldest_message_pair(&mut messages));
-    }
 }

@@ -137,11 +137,11 @@ pub enum FederationError {
     #[error("{0}; ask for a new invitation (bizra invite)")]
     Invitation(&'static str),
     /// The node is in a federation already.
-    #[error("this node already belongs to a federation; run bizra leave first")]
+    #[error("this node already belongs to a federation; run bizra federation leave first")]
     AlreadyMember,
     /// The member is a validator, which no single other member can remove.
     #[error(
-        "{0} is a validator; to remove it, more than half of the validators must first run: bizra vote expel {0}. To block it on this node only: bizra peers block {0}"
+        "{0} is a validator; to remove it, more than half of the validators must first run: bizra federation vote expel {0}. To block it on this node only: bizra peers block {0}"
     )]
     Validator(String),
     /// Only a federation admin may make this membership change.

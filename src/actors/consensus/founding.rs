@@ -72,7 +72,7 @@ impl ConsensusActor {
         let draft = genesis.into_iter().chain(drafts).find(|it| it.genesis.id() == Ok(id));
         let draft = draft.ok_or_else(|| {
             conflict_error(
-                "no member has signed this genesis document; run bizra genesis to list the drafts",
+                "no member has signed this genesis document; run bizra federation genesis to list the drafts",
             )
         })?;
         let members = self.members_as_validators();
@@ -157,7 +157,9 @@ impl ConsensusActor {
                 GovernanceMotion::Expel(
                     validator
                         .ok_or_else(|| {
-                            conflict_error("that node is not a validator; see: bizra vote")
+                            conflict_error(
+                                "that node is not a validator; see: bizra federation vote",
+                            )
                         })?
                         .key,
                 )

@@ -20,8 +20,8 @@ use crate::live::programs::BIZRA;
 use crate::live::{Client, Process, SECOND, new_terminal};
 use crate::real_model::config_with_engine;
 
-/// A running `bizra top` and its emulated screen.
-struct Terminal {
+/// A running `bizra` and its emulated screen.
+pub(super) struct Terminal {
     child: Child,
     ours: File,
     theirs: File,
@@ -31,13 +31,23 @@ struct Terminal {
 
 impl Terminal {
     fn open(data_dir: &Path, columns: u16, rows: u16, environment: &[(&str, &str)]) -> Self {
+        Self::run(&["top"], data_dir, columns, rows, environment)
+    }
+
+    pub(super) fn run(
+        args: &[&str],
+        data_dir: &Path,
+        columns: u16,
+        rows: u16,
+        environment: &[(&str, &str)],
+    ) -> Self {
         let (ours, open) = new_terminal();
         let theirs = open();
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&theirs, size).unwrap();
         // Start a new session, so that its controlling terminal is this one and not the test runner's.
         let mut command = Command::new("setsid");
-        command.args(["--ctty", BIZRA.as_str(), "top"]).env_clear();
+        command.args(["--ctty", BIZRA.as_str()]).args(args).env_clear();
         command.env("BIZRA_DATA_DIR", data_dir).env("TERM", "xterm-256color");
         command.env("PATH", std::env::var_os("PATH").unwrap()).envs(environment.iter().copied());
         command.stdin(open()).stdout(open()).stderr(open());
@@ -59,20 +69,25 @@ impl Terminal {
     }
 
     /// Waits until the screen contains all of `parts`.
-    async fn shows(&self, parts: &[&str]) {
+    pub(super) async fn shows(&self, parts: &[&str]) {
+        self.shows_where(|text| parts.iter().all(|part| text.contains(part))).await;
+    }
+
+    /// Waits until the screen's text satisfies `is_expected`.
+    pub(super) async fn shows_where(&self, is_expected: impl Fn(&str) -> bool) {
         let began = Instant::now();
-        while !parts.iter().all(|part| self.text().contains(part)) {
-            assert!(began.elapsed() < 90 * SECOND, "no {parts:?} in\n{}", self.text());
+        while !is_expected(&self.text()) {
+            assert!(began.elapsed() < 90 * SECOND, "the screen still shows:\n{}", self.text());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    fn press(&mut self, keys: &str) {
+    pub(super) fn press(&mut self, keys: &str) {
         self.ours.write_all(keys.as_bytes()).unwrap();
     }
 
     /// Waits for the process to exit, asserts that the terminal was restored, and returns the exit code.
-    async fn ended(mut self) -> i32 {
+    pub(super) async fn ended(mut self) -> i32 {
         let ended = tokio::task::spawn_blocking(move || (self.child.wait().unwrap(), self));
         let (status, this) = tokio::time::timeout(60 * SECOND, ended).await.unwrap().unwrap();
         let modes = tcgetattr(&this.theirs).unwrap().local_modes;

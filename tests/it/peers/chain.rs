@@ -91,7 +91,7 @@ async fn founded(hosts: std::ops::Range<u8>) -> Vec<Machine> {
         "it goes on with its draft"
     );
     assert!(all[0].bizra(1, &["genesis", "found", "work"]).await.contains("--instead"));
-    let id = &drafted.split_once("bizra genesis sign ").unwrap().1[..64];
+    let id = &drafted.split_once("bizra federation genesis sign ").unwrap().1[..64];
     for machine in &all[1..] {
         assert!(machine.chain(|it| it["drafts"] != json!([])).await["federation"].is_null());
         machine.bizra(0, &["genesis", "sign", id]).await;
@@ -160,7 +160,7 @@ async fn only_a_majority_adds_or_removes_a_validator() {
     new.chain(|it| validators(it) == 3).await;
     new.elevate("second").await;
 
-    assert!(all[0].bizra(1, &["remove", &id]).await.contains("bizra vote expel"));
+    assert!(all[0].bizra(1, &["remove", &id]).await.contains("bizra federation vote expel"));
     for machine in &all {
         machine.bizra(0, &["vote", "expel", &id]).await;
     }

@@ -204,7 +204,7 @@ async fn members_that_lie_are_found_out_within_twenty_answers_and_honest_ones_ar
     assert!((4..=20).contains(&believed), "{believed}");
     let liar = find(&ids[2]).await;
     assert_eq!(liar["evidence"]["envelope"]["payload"]["text"], OTHER_TEXT, "{liar}");
-    assert!(liar["note"].as_str().unwrap().contains("bizra forgive"), "{liar}");
+    assert!(liar["note"].as_str().unwrap().contains("bizra federation forgive"), "{liar}");
     assert_eq!(liar["score"], 0.0, "{liar}");
     let finding = crate::hunter::wait_for_alert(&host.client, "foreign_answers", async || ()).await;
     assert_eq!(finding["subject"], ids[2], "{finding}");

@@ -116,9 +116,9 @@ pub(super) fn check_configuration(config: &Config) -> DoctorFinding {
                 return refuse(text, "set http.tls_key to the certificate's private key");
             }
         }
-        (None, None) if is_open && !http.insecure => {
+        (None, None) if is_open && !http.insecure && !http.lan => {
             let text = format!("http.host {} without TLS would expose the API token", http.host);
-            return refuse(text, "add --tls-cert and --tls-key, or --insecure");
+            return refuse(text, "add --lan, or --tls-cert and --tls-key, or --insecure");
         }
         (None, None) => {}
         _ => {
@@ -140,7 +140,7 @@ pub(super) fn check_configuration(config: &Config) -> DoctorFinding {
             }
             Err(error) => refuse(
                 format!("gates.constitution: {}: {error}", file.display()),
-                "see: bizra constitution check FILE",
+                &format!("see: bizra constitution check {}", file.display()),
             ),
         };
     }

@@ -63,7 +63,8 @@ fn diagnose_peer(peer: &Value) -> DoctorFinding {
         return DoctorFinding::fail("member", text, remedy);
     }
     if peer["backend"].is_null() && !note.is_empty() {
-        let remedy = format!("if that machine is not to be trusted: bizra remove {name}");
+        let remedy =
+            format!("if that machine is not to be trusted: bizra federation remove {name}");
         return DoctorFinding::fail("member", format!("{name}: {note}"), remedy);
     }
     if peer["relayed"] == true {

@@ -5,11 +5,13 @@ use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use jiff::Timestamp;
 use ratatui::text::Span;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::sync::mpsc::Sender;
 
-use crate::client::{NodeClient, NodeConnectionOptions};
-use crate::run::{CONTEXT_LENGTH_EXCEEDED, drop_oldest_message_pair};
+use crate::client::{
+    CONTEXT_LENGTH_EXCEEDED, ChatMessage, NodeClient, NodeConnectionOptions,
+    drop_oldest_message_pair,
+};
 use crate::show;
 
 /// Maximum messages in the history; the oldest are dropped first.
@@ -53,7 +55,7 @@ pub(super) enum ChatStreamPayload {
 pub(super) struct ChatSubmission {
     number: u64,
     model: String,
-    messages: Vec<Value>,
+    messages: Vec<ChatMessage>,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +80,7 @@ impl ChatTabState {
         };
         let messages = (0..self.messages.len()).filter(|at| is_whole(*at)).map(|at| {
             let ChatEntry { is_user: is_question, text, .. } = &self.messages[at];
-            json!({ "role": if *is_question { "user" } else { "assistant" }, "content": text })
+            ChatMessage::new(if *is_question { "user" } else { "assistant" }, text)
         });
         let messages = messages.collect();
         let empty =
@@ -173,24 +175,21 @@ pub(super) async fn stream_chat_answer(
 async fn stream_chat_attempt(
     client: &NodeClient,
     model: &str,
-    messages: &[Value],
+    messages: &[ChatMessage],
     request_number: u64,
     events: &Sender<ChatStreamEvent>,
 ) -> Result<Value, CliError> {
     let mut answer = client.chat(model, messages).await?;
-    while let Some(mut chunk) = answer.next().await? {
-        let text = chunk["choices"][0]["delta"]["content"].as_str().unwrap_or_default();
-        if !text.is_empty() {
-            let _ = events
-                .send(ChatStreamEvent(request_number, ChatStreamPayload::Text(text.to_owned())))
-                .await;
+    loop {
+        let chunk = answer.next().await?;
+        if !chunk.text.is_empty() {
+            let text = ChatStreamPayload::Text(chunk.text);
+            let _ = events.send(ChatStreamEvent(request_number, text)).await;
         }
-        if chunk.get("bizra").is_some() {
-            return Ok(chunk["bizra"].take());
+        if let Some(proof) = chunk.proof {
+            return Ok(Value::Object(proof));
         }
     }
-    let error = "the stream ended before the signed envelope arrived";
-    Err(CliError::StreamInterrupted { body: json!({ "error": error, "code": "STREAM_ENDED" }) })
 }
 
 /// Wraps text to `width` columns, at word boundaries where possible, and escapes terminal control characters.
@@ -223,6 +222,7 @@ pub(super) fn wrap_text(text: &str, width: usize) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use bizra_fixtures::{NOW_MS, sample_envelope_draft, seal_with_test_key};
+    use serde_json::json;
 
     use super::*;
 

@@ -66,7 +66,7 @@ impl PeerSpotCheckHistory {
         self.is_flagged().then(|| {
             format!(
                 "its answers do not come from the model that they name ({mismatched} of {checked} failed a check by \
-                 themselves); run bizra forgive to use it again"
+                 themselves); run bizra federation forgive to use it again"
             )
         })
     }

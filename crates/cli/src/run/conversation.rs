@@ -1,0 +1,172 @@
+//! Conversation of `bizra run`: its messages, streamed answers, transcript and proof.
+
+use std::io::{IsTerminal, stderr};
+use std::path::Path;
+
+use bizra_os::private_file;
+use bizra_terminal::error::CliError;
+use bizra_terminal::printable::{escape_multiline_text, format_terminal_safe_json};
+use bizra_terminal::spinner::Spinner;
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use crate::client::{CONTEXT_LENGTH_EXCEEDED, ChatMessage, NodeClient, drop_oldest_message_pair};
+use crate::commands::CommandOutputStreams;
+use crate::envelope::{self, EnvelopeVerifyOptions};
+use crate::generate::export_bundle;
+
+/// Conversation with one model of a node.
+pub(super) struct Conversation {
+    pub(super) client: NodeClient,
+    /// Model name, or `auto` to let the node choose.
+    pub(super) model: String,
+    pub(super) system: Option<String>,
+    /// Every user message, each followed by its answer.
+    turns: Vec<ChatMessage>,
+    /// Number of leading `turns` that no longer fit the context window.
+    dropped: usize,
+    /// Request and response of the last answer, unless that was interrupted.
+    last_signed: Option<(Value, Value)>,
+}
+
+impl Conversation {
+    pub(super) fn new(client: NodeClient, model: String, system: Option<String>) -> Self {
+        Self { client, model, system, turns: Vec::new(), dropped: 0, last_signed: None }
+    }
+
+    /// Forgets all messages except the system prompt.
+    pub(super) fn clear(&mut self) {
+        (self.turns, self.dropped, self.last_signed) = (Vec::new(), 0, None);
+    }
+
+    /// Continues with another model, whose context window may fit the dropped messages.
+    pub(super) fn switch_model(&mut self, model: String) {
+        (self.model, self.dropped) = (model, 0);
+    }
+
+    fn messages_from(&self, first: usize) -> Vec<ChatMessage> {
+        let system = self.system.iter().map(|text| ChatMessage::new("system", text));
+        system.chain(self.turns.iter().skip(first).cloned()).collect()
+    }
+
+    /// Sends `prompt` and prints the answer as it arrives, except with `--json`. Returns the answer's text with its
+    /// envelope, or `None` if Ctrl-C stopped it.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or rejects the request. The prompt is then not part of the conversation.
+    pub(super) async fn ask(
+        &mut self,
+        prompt: &str,
+        output: &mut CommandOutputStreams<'_>,
+    ) -> Result<Option<&Value>, CliError> {
+        let question = ChatMessage::new("user", prompt);
+        let mut messages = self.messages_from(self.dropped);
+        messages.push(question.clone());
+        let (mut text, count) = (String::new(), messages.len());
+        let answering = async {
+            loop {
+                match self.stream_answer(&messages, &mut text, output).await {
+                    Err(error)
+                        if error.code() == CONTEXT_LENGTH_EXCEEDED
+                            && drop_oldest_message_pair(&mut messages) => {}
+                    answered => return answered,
+                }
+            }
+        };
+        let answered = tokio::select! {
+            answered = answering => answered.map(Some),
+            interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).map_err(CliError::from),
+        };
+        if !(output.is_json || text.is_empty() || text.ends_with('\n')) {
+            writeln!(output.out)?;
+        }
+        let answered = answered?;
+        if messages.len() < count {
+            self.dropped += count - messages.len();
+            writeln!(output.errors, "(The oldest messages no longer fit the model's context.)")?;
+        }
+        if answered.as_ref().is_some_and(|(_, is_truncated)| *is_truncated) {
+            writeln!(output.errors, "(Truncated at the token limit.)")?;
+        }
+        if !text.is_empty() {
+            self.turns.extend([question, ChatMessage::new("assistant", &text)]);
+        }
+        let request = NodeClient::chat_request(&self.model, &messages);
+        self.last_signed = answered.map(|(response, _)| (request, response));
+        Ok(self.last_signed.as_ref().map(|(_, response)| response))
+    }
+
+    /// Streams an answer to the terminal and into `text`. Returns the response, and whether it hit the token limit.
+    async fn stream_answer(
+        &self,
+        messages: &[ChatMessage],
+        text: &mut String,
+        output: &mut CommandOutputStreams<'_>,
+    ) -> Result<(Value, bool), CliError> {
+        let mut spinner = Some(Spinner::start("Waiting for the model"));
+        let mut answer = self.client.chat(&self.model, messages).await?;
+        let shows_reasoning = !output.is_json && stderr().is_terminal();
+        let (mut reasoning, mut is_truncated) = (String::new(), false);
+        loop {
+            let chunk = answer.next().await?;
+            if shows_reasoning && !chunk.reasoning.is_empty() {
+                drop(spinner.take());
+                // Dim, and not on standard output, which gets only the answer.
+                write!(output.errors, "\x1b[2m{}\x1b[0m", escape_multiline_text(&chunk.reasoning))?;
+            }
+            if !output.is_json && !chunk.text.is_empty() {
+                drop(spinner.take());
+                if shows_reasoning && text.is_empty() && !reasoning.is_empty() {
+                    writeln!(output.errors, "\n")?;
+                }
+                write!(output.out, "{}", escape_multiline_text(&chunk.text))?;
+                output.out.flush()?;
+            }
+            *text += &chunk.text;
+            reasoning += &chunk.reasoning;
+            is_truncated |= chunk.is_truncated;
+            if let Some(mut response) = chunk.proof {
+                // In the form of a native response, so that verification compares the text with the signed one.
+                response.insert("text".to_owned(), json!(text));
+                if !reasoning.is_empty() {
+                    response.insert("reasoning".to_owned(), json!(reasoning));
+                }
+                return Ok((Value::Object(response), is_truncated));
+            }
+        }
+    }
+
+    /// Writes all messages to a new private file: as a chat request if its name ends in `.json`, otherwise as Markdown.
+    pub(super) fn save(&self, file: &Path) -> Result<(), CliError> {
+        let messages = self.messages_from(0);
+        let content = if file.extension().is_some_and(|it| it == "json") {
+            format_terminal_safe_json(&json!({ "model": self.model, "messages": messages }), true)
+        } else {
+            let section = |it: &ChatMessage| format!("## {}\n\n{}\n\n", it.role, it.content);
+            escape_multiline_text(&messages.iter().map(section).collect::<String>())
+        };
+        Ok(private_file::write_new(file, content.as_bytes())?)
+    }
+
+    /// Verifies the last answer on this machine and prints the result. Writes its bundle to `file`, if given.
+    pub(super) async fn prove(
+        &self,
+        file: Option<&Path>,
+        output: &mut CommandOutputStreams<'_>,
+    ) -> Result<(), CliError> {
+        let Some((request, response)) = &self.last_signed else {
+            return Err(CliError::Usage("only a complete answer has a proof".to_owned()));
+        };
+        let bundle = export_bundle(&self.client, Some(request), response, output).await?;
+        let bundle = format_terminal_safe_json(&bundle, true);
+        let options = EnvelopeVerifyOptions { omits_texts: true, ..Default::default() };
+        let now_ms = Timestamp::now().as_millisecond();
+        envelope::verify(&mut bundle.as_bytes(), output.out, now_ms, &options, false)?;
+        if let Some(file) = file {
+            private_file::write_new(file, bundle.as_bytes())?;
+            let file = file.display();
+            writeln!(output.out, "Anybody can check it with: bizra envelope verify {file}")?;
+        }
+        Ok(())
+    }
+}
