@@ -1,7 +1,8 @@
 //! API keys and usage: `/api/v1/keys`, `/api/v1/usage` and `/api/v1/pool/balance`.
 
 use bizra_domain::ledger::{ApiKeyLimits, UsageCounters, UsageReceipt};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
 /// Status of an API key, without its secret.
@@ -11,6 +12,7 @@ pub struct ApiKeyStatus {
     /// Name chosen by the node's owner.
     pub name: String,
     /// Limits and permissions of the key.
+    #[serde(deserialize_with = "deserialize_known_limits")]
     pub terms: ApiKeyLimits,
     /// Whether the key has expired.
     pub expired: bool,
@@ -122,4 +124,12 @@ pub struct ApiKeyList {
 pub struct MemberUsageBalances {
     /// Tokens served to and received from each other member.
     pub members: Vec<MemberBalance>,
+}
+
+/// Reads the limits in a response, without those that only a newer node knows. A request must not contain any, since the
+/// node would not enforce them.
+fn deserialize_known_limits<'de, D: Deserializer<'de>>(json: D) -> Result<ApiKeyLimits, D::Error> {
+    let mut limits = Map::<String, Value>::deserialize(json)?;
+    limits.retain(|name, value| ApiKeyLimits::deserialize(json!({ name: value })).is_ok());
+    ApiKeyLimits::deserialize(Value::Object(limits)).map_err(serde::de::Error::custom)
 }

@@ -127,17 +127,15 @@ pub(super) async fn run(
                 return output
                     .print_response(&client, &agent, |it: &AgentSummary| printable_text(&it.id));
             }
-            let mut details: AgentDetails = client.parse(&agent)?;
-            let id = &details.summary.id;
+            let id = show::format_cell(&agent["id"]);
             let spinner = Spinner::start(&format!("Running; see bizra agent logs {id}"));
-            while details.ending.as_ref().is_none_or(|it| it.envelope.is_none()) {
+            while agent["ending"]["envelope"].is_null() {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                agent = client.get(&["agents", &details.summary.id, "logs"]).await?;
-                details = client.parse(&agent)?;
+                agent = client.get(&["agents", &id, "logs"]).await?;
             }
             drop(spinner);
-            output.print(&agent, |_| format_ending(&details))?;
-            Ok(u8::from(details.summary.state != "done"))
+            output.print_response(&client, &agent, format_ending)?;
+            Ok(u8::from(agent["state"] != "done"))
         }
         AgentCommand::Send { agent, text } => {
             let (client, path) = (target.client()?, ["agents", &agent, "send"]);

@@ -12,6 +12,7 @@ use bizra_proof::audit::{
 use bizra_proof::bytes;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
+use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
@@ -50,7 +51,9 @@ pub(super) fn verify(
         Some(dir) => AuditFiles::from_directory(dir)?,
         None => AuditFiles::from_directory(data_dir)?,
     };
+    let spinner = Spinner::start("Verifying the audit log");
     let found = files.verify_records(&mut |_| {})?;
+    drop(spinner);
     if is_json {
         write!(
             out,

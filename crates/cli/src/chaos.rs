@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bizra_api::actors::ActorTree;
 use bizra_domain::fault::InjectableFault;
+use bizra_proof::answer::AnswerPayload;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
@@ -204,11 +205,9 @@ async fn probe_streaming_endpoint(
     while !cancel.is_cancelled() {
         let (asked, mut text) = (Instant::now(), String::new());
         let failure = match stream_test_prompt_answer(&client, &mut text).await {
-            Ok(answer) if answer["envelope"]["payload"]["text"] != text => {
-                Some("wrong text".to_owned())
-            }
-            Ok(answer) => {
-                let was_interrupted = u64::from(answer["envelope"]["payload"]["parts"].is_array());
+            Ok(signed) if signed.text.as_ref() != Some(&text) => Some("wrong text".to_owned()),
+            Ok(signed) => {
+                let was_interrupted = u64::from(!signed.parts.is_empty());
                 counts.interrupted += was_interrupted;
                 counts.continued += was_interrupted;
                 None
@@ -222,25 +221,25 @@ async fn probe_streaming_endpoint(
     (probe, counts)
 }
 
-/// Sends a test prompt and streams the answer into `text`. Returns the final response, or the error code.
+/// Sends a test prompt and streams the answer into `text`. Returns its signed payload, or the error code.
 async fn stream_test_prompt_answer(
     client: &NodeClient,
     text: &mut String,
-) -> Result<Value, String> {
+) -> Result<AnswerPayload, String> {
     let body =
         json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
     let keep = |piece: &str| {
         text.push_str(piece);
         Ok(())
     };
-    crate::generate::stream_generation(client, &body, PROBE_TIMEOUT, keep).await.map_err(|error| {
-        match error {
-            CliError::Refused { body, .. } | CliError::StreamInterrupted { body } => {
-                body["code"].as_str().unwrap_or("no code").to_owned()
-            }
-            _ => "no connection".to_owned(),
+    match crate::generate::stream_generation(client, &body, PROBE_TIMEOUT, keep).await {
+        Ok(answer) => AnswerPayload::from_value(&answer["envelope"]["payload"])
+            .map_err(|_| "no proof".to_owned()),
+        Err(error @ (CliError::Refused { .. } | CliError::StreamInterrupted { .. })) => {
+            Err(error.code().to_owned())
         }
-    })
+        Err(_) => Err("no connection".to_owned()),
+    }
 }
 
 async fn inject_faults(

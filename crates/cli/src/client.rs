@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_api::inference::{DiscoveredModel, DiscoveredModelList};
-use bizra_api::ws::ClientMessage;
+use bizra_api::ws::{ClientMessage, EventFrame, ServerMessage};
 use bizra_domain::ledger::KEY_PREFIX;
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_store::token_file::TokenError;
@@ -460,17 +460,16 @@ impl NodeSseStream {
 }
 
 impl NodeEventWebSocket {
-    /// Returns the next event (`topic`, `at`, `data`), or `None` once the node has closed the socket.
+    /// Returns the next event, or `None` once the node has closed the socket.
     ///
     /// # Errors
     /// Fails if the connection breaks.
-    pub(super) async fn next(&mut self) -> Result<Option<Value>, CliError> {
+    pub(super) async fn next(&mut self) -> Result<Option<EventFrame>, CliError> {
         while let Some(message) = self.socket.next().await {
             let message = message.map_err(|error| self.client.protocol_error(error.to_string()))?;
             let Message::Text(text) = message else { continue };
-            let frame: Value = serde_json::from_str(&text).unwrap_or_default();
-            if frame["type"] == "event" {
-                return Ok(Some(frame));
+            if let Ok(ServerMessage::Event(event)) = serde_json::from_str(&text) {
+                return Ok(Some(event));
             }
         }
         Ok(None)

@@ -307,25 +307,21 @@ async fn run_constitution(
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    match command {
-        ConstitutionCommand::Check { file } => {
-            let origin = file.display().to_string();
-            Ok(constitution::validate_and_print(
-                &mut *open_input(&file)?,
-                &origin,
-                output.out,
-                output.is_json,
-            )?)
-        }
-        ConstitutionCommand::Show => {
-            let shown = target.client()?.get(&["constitution"]).await?;
-            output.print(&shown, show::format_constitution)
-        }
-        ConstitutionCommand::Reload => {
-            let shown = target.client()?.post(&["constitution", "reload"], &json!({})).await?;
-            output.print(&shown, show::format_constitution)
-        }
+    if let ConstitutionCommand::Check { file } = command {
+        let (mut input, origin) = (open_input(&file)?, file.display().to_string());
+        return Ok(constitution::validate_and_print(
+            &mut *input,
+            &origin,
+            output.out,
+            output.is_json,
+        )?);
     }
+    let client = target.client()?;
+    let policy = match command {
+        ConstitutionCommand::Reload => client.post(&["constitution", "reload"], &json!({})).await?,
+        _ => client.get(&["constitution"]).await?,
+    };
+    output.print_response(&client, &policy, show::format_constitution)
 }
 
 async fn run_gates(

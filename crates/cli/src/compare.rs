@@ -1,11 +1,13 @@
 //! `bizra federation compare`: cross-checks the answers of members when this node lacks the model to verify them.
 
-use bizra_api::inference::{InferenceGenerateRequest, PromptWithRoutingOptions};
+use bizra_api::envelope::Envelope;
+use bizra_api::inference::{GeneratedAnswer, InferenceGenerateRequest, PromptWithRoutingOptions};
 use bizra_api::parameters::GenerationParameters;
 use bizra_domain::gossip::Peer;
 use bizra_terminal::error::CliError;
 use bizra_terminal::spinner::Spinner;
 use futures_util::future::join_all;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use crate::client::NodeClient;
@@ -30,6 +32,41 @@ const TOPICS: [&str; 8] = [
     "a violin",
     "the moon",
 ];
+
+/// Answer of one member to one prompt.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum PeerAnswer {
+    Signed {
+        text: String,
+        model_digest: Value,
+        envelope_id: String,
+    },
+    /// Counts as disagreement; otherwise a dishonest peer could pass by failing.
+    Failed {
+        error: String,
+    },
+}
+
+impl PeerAnswer {
+    fn text(&self) -> Option<&str> {
+        match self {
+            Self::Signed { text, .. } => Some(text),
+            Self::Failed { .. } => None,
+        }
+    }
+}
+
+/// Answers of one member, with the number that match the majority's and the number that failed.
+#[derive(Debug, Serialize)]
+struct PeerAgreement<'a> {
+    name: &'a str,
+    node_id: &'a str,
+    agreeing: usize,
+    failed: usize,
+    agrees: bool,
+    answers: Vec<&'a PeerAnswer>,
+}
 
 /// Runs `bizra federation compare`. Returns exit code 0 if every peer gives the majority answer on more than half of the prompts.
 pub(super) async fn run_compare_command(
@@ -58,7 +95,7 @@ pub(super) async fn run_compare_command(
     }
     let machines: Vec<_> =
         (0..).zip(&peers).map(|(at, peer)| summarize_peer_agreement(peer, at, &rounds)).collect();
-    let agree = machines.iter().all(|it| it["agrees"] == true);
+    let agree = machines.iter().all(|it| it.agrees);
     let verdict = json!({ "agree": agree, "prompts": prompts, "machines": machines });
     output.print_pass_fail_result(&verdict, "agree", |_| {
         format_agreement_table(&peers, &machines, prompts.len())
@@ -66,7 +103,12 @@ pub(super) async fn run_compare_command(
     })
 }
 
-async fn generate_on_peer(client: &NodeClient, peer: &Peer, model: &str, prompt: &str) -> Value {
+async fn generate_on_peer(
+    client: &NodeClient,
+    peer: &Peer,
+    model: &str,
+    prompt: &str,
+) -> PeerAnswer {
     let body = InferenceGenerateRequest {
         prompt: PromptWithRoutingOptions {
             prompt: prompt.to_owned(),
@@ -80,48 +122,50 @@ async fn generate_on_peer(client: &NodeClient, peer: &Peer, model: &str, prompt:
             ..GenerationParameters::default()
         },
     };
-    match client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await {
-        Ok(answer) => json!({
-            "text": answer["text"],
-            "model_digest": answer["envelope"]["payload"]["model_digest"],
-            "envelope_id": answer["envelope"]["id"],
-        }),
-        // A failure counts as disagreement; otherwise a dishonest peer could pass by failing.
-        Err(error) => json!({ "error": error.to_text() }),
-    }
+    let answered = async {
+        let answer =
+            client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await?;
+        let GeneratedAnswer { text, envelope, .. } = client.parse(&answer)?;
+        let Envelope { id, payload, .. } = client.parse(&envelope.to_value())?;
+        Ok(PeerAnswer::Signed {
+            text,
+            model_digest: payload["model_digest"].clone(),
+            envelope_id: id,
+        })
+    };
+    answered.await.unwrap_or_else(|error: CliError| PeerAnswer::Failed { error: error.to_text() })
 }
 
 /// Summarises how often `peer` agreed with the majority answer. Each of `rounds` holds all peers' answers to one
 /// prompt, with this peer's at index `peer_index`.
-fn summarize_peer_agreement(peer: &Peer, peer_index: usize, rounds: &[Vec<Value>]) -> Value {
-    let is_of_majority = |round: &&Vec<Value>| {
-        let text = &round[peer_index]["text"];
-        text.is_string() && 2 * round.iter().filter(|it| it["text"] == *text).count() > round.len()
+fn summarize_peer_agreement<'a>(
+    peer: &'a Peer,
+    peer_index: usize,
+    rounds: &'a [Vec<PeerAnswer>],
+) -> PeerAgreement<'a> {
+    let is_of_majority = |round: &&Vec<PeerAnswer>| {
+        let text = round[peer_index].text();
+        text.is_some() && 2 * round.iter().filter(|it| it.text() == text).count() > round.len()
     };
     let agreeing = rounds.iter().filter(is_of_majority).count();
     let answers: Vec<_> = rounds.iter().map(|round| &round[peer_index]).collect();
-    json!({
-        "name": peer.name,
-        "node_id": peer.node_id,
-        "agreeing": agreeing,
-        "failed": answers.iter().filter(|it| it["text"].is_null()).count(),
-        "agrees": 2 * agreeing > rounds.len(),
-        "answers": answers,
-    })
+    let failed = answers.iter().filter(|it| it.text().is_none()).count();
+    let (name, node_id, agrees) = (&peer.name, &peer.node_id, 2 * agreeing > rounds.len());
+    PeerAgreement { name, node_id, agreeing, failed, agrees, answers }
 }
 
-fn format_agreement_table(peers: &[Peer], machines: &[Value], prompt_count: usize) -> String {
-    let head = ["MACHINE", "MATCHES MAJORITY", "NO ANSWER", "CLAIMED MODEL DIGEST"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    for (peer, it) in peers.iter().zip(machines) {
-        let digest = show::format_json_for_terminal(&it["answers"][0]["model_digest"]);
-        let agreeing = format!("{} of {prompt_count}", it["agreeing"]);
-        rows.push(vec![
-            peer_label(peer),
-            agreeing,
-            it["failed"].to_string(),
-            format!("{digest:.19}"),
-        ]);
-    }
-    show::format_table(&rows)
+fn format_agreement_table(
+    peers: &[Peer],
+    machines: &[PeerAgreement<'_>],
+    prompt_count: usize,
+) -> String {
+    let rows = peers.iter().zip(machines).map(|(peer, it)| {
+        let digest = match it.answers.first() {
+            Some(PeerAnswer::Signed { model_digest, .. }) => show::format_cell(model_digest),
+            _ => String::new(),
+        };
+        let agreeing = format!("{} of {prompt_count}", it.agreeing);
+        show::row![peer_label(peer), agreeing, it.failed, format!("{digest:.19}")]
+    });
+    show::format_rows(&["MACHINE", "MATCHES MAJORITY", "NO ANSWER", "CLAIMED MODEL DIGEST"], rows)
 }

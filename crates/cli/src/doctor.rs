@@ -108,7 +108,7 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if args.network {
-        let status = target.client()?.get(&["federation", "status"]).await?;
+        let status = target.client()?.get_as(&["federation", "status"]).await?;
         let findings = network::diagnose_federation_network(&status);
         let failed = findings.iter().filter(|finding| finding.state == Severity::Fail).count();
         let checks: Vec<Value> = findings.iter().map(DoctorFinding::to_json).collect();

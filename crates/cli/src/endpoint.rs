@@ -164,24 +164,18 @@ pub(super) async fn run(
             let began = Instant::now();
             let checking = checker.check(request, &answer, Timestamp::now());
             let checked = Spinner::during("Running the model on an answer", checking).await;
-            // Another count of prompt tokens excuses a mismatch only if the server may have its own chat template, and a
-            // template does not make a fifth of the tokens impossible.
             let may_have_own_template = header.has_template && !server.is_llama_cpp();
-            let checked = checked.map(|it| ModelCheckEvidence {
-                has_same_prompt: it.has_same_prompt
-                    || !may_have_own_template
-                    || it.impossible_tokens > (it.tokens / 5).max(4),
-                ..it
-            });
-            let (verdict, detail) =
-                match checked.as_ref().map(|it| (it.verdict(), describe_evidence(it))) {
-                    Ok((ModelCheckVerdict::Accepted, detail)) => ("accepted", detail),
-                    Ok((ModelCheckVerdict::Refused, detail)) => ("not accepted", detail),
-                    Ok((ModelCheckVerdict::CannotCheck(reason), _)) => {
-                        ("cannot check", reason.to_owned())
-                    }
-                    Err(reason) => ("cannot check", reason.clone()),
-                };
+            let (verdict, detail) = match checked
+                .as_ref()
+                .map(|it| (it.verdict_given_template(may_have_own_template), describe_evidence(it)))
+            {
+                Ok((ModelCheckVerdict::Accepted, detail)) => ("accepted", detail),
+                Ok((ModelCheckVerdict::Refused, detail)) => ("not accepted", detail),
+                Ok((ModelCheckVerdict::CannotCheck(reason), _)) => {
+                    ("cannot check", reason.to_owned())
+                }
+                Err(reason) => ("cannot check", reason.clone()),
+            };
             if !output.is_json {
                 writeln!(
                     output.out,

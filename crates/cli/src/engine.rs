@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use crate::client::NodeConnectionOptions;
 use crate::commands::CommandOutputStreams;
 use crate::show;
-use crate::show::format_table;
 
 #[derive(Clone, Debug, Subcommand)]
 pub(super) enum EngineCommand {
@@ -49,8 +48,9 @@ pub(super) async fn run(
     let config = target.config()?;
     match command {
         EngineCommand::List => {
-            let engines: Vec<Value> = list_engines(&config).iter().map(to_json).collect();
-            output.print(&json!({ "engines": engines }), format_engines)
+            let engines = list_engines(&config);
+            let listed: Value = engines.iter().map(to_json).collect();
+            output.print(&json!({ "engines": listed }), |_| format_engines(&engines))
         }
         EngineCommand::Tune { model } => {
             run_speculative_decoding_tuning(model.as_deref(), &config, output).await
@@ -99,42 +99,31 @@ async fn run_speculative_decoding_tuning(
     output.print(&json!(tuned), show::format_key_value_lines)
 }
 
+fn describe_devices(engine: &AvailableEngineInfo) -> String {
+    let gpus = engine.gpus.iter();
+    let gpus = gpus.map(|gpu| format!("{} ({})", gpu.name, format_size(gpu.memory.unwrap_or(0))));
+    if engine.gpus.is_empty() { "CPU".to_owned() } else { gpus.collect::<Vec<_>>().join(", ") }
+}
+
 fn to_json(engine: &AvailableEngineInfo) -> Value {
-    let AvailableEngineInfo { name, build, path, gpus, is_used } = engine;
-    let gpus: Vec<_> = gpus
-        .iter()
-        .map(|gpu| format!("{} ({})", gpu.name, format_size(gpu.memory.unwrap_or(0))))
-        .collect();
+    let AvailableEngineInfo { name, build, path, is_used, .. } = engine;
     json!({
-        "name": name,
-        "build": build.as_ref().ok(),
-        "error": build.as_ref().err(),
-        "path": path, "device": if gpus.is_empty() { "CPU".to_owned() } else { gpus.join(", ") },
-        "used": is_used,
+        "name": name, "build": build.as_ref().ok(), "error": build.as_ref().err(), "path": path,
+        "device": describe_devices(engine), "used": is_used,
     })
 }
 
-fn format_engines(response: &Value) -> String {
-    let mut rows =
-        vec![["ENGINE", "STATE", "BUILD", "DEVICE", "PROGRAM"].map(str::to_owned).to_vec()];
-    for engine in response["engines"].as_array().into_iter().flatten() {
-        let state = match (engine["error"].is_null(), engine["used"] == true) {
-            (false, _) => "broken",
-            (true, true) => "used",
-            (true, false) => "works",
+fn format_engines(engines: &[AvailableEngineInfo]) -> String {
+    let rows = engines.iter().map(|it| {
+        let (state, build) = match &it.build {
+            Ok(build) => (if it.is_used { "used" } else { "works" }, build),
+            Err(error) => ("broken", error),
         };
-        let build = if engine["build"].is_null() { &engine["error"] } else { &engine["build"] };
-        let [name, build, device, path] =
-            [&engine["name"], build, &engine["device"], &engine["path"]]
-                .map(show::format_json_for_terminal);
-        rows.push(vec![name, state.to_owned(), build, device, path]);
-    }
+        show::row![it.name, state, build, describe_devices(it), it.path]
+    });
+    let table = show::format_rows(&["ENGINE", "STATE", "BUILD", "DEVICE", "PROGRAM"], rows);
+    let hint =
+        "\nbizra engine install adds llama.cpp, which uses the GPU and runs every GGUF model\n";
     // The built-in engine is always listed.
-    let hint = match rows.len() {
-        ..=2 => {
-            "\nbizra engine install adds llama.cpp, which uses the GPU and runs every GGUF model\n"
-        }
-        _ => "",
-    };
-    format_table(&rows) + hint
+    table + if engines.len() < 2 { hint } else { "" }
 }

@@ -36,6 +36,9 @@ pub(crate) const UNREADABLE: u8 = 2;
 /// Exit code: the test of whether an answer came from its model was inconclusive. (Code 3 means that no node is running.)
 pub(crate) const CANNOT_CHECK: u8 = 4;
 
+/// Maximum length of the first line by which a saved stream is recognized.
+const STREAM_LINE_BYTES_MAX: usize = 1024;
+
 /// Display order of the envelope's fields. The payload is printed last.
 const DISPLAY_FIELDS: [&str; 12] = [
     "id",
@@ -444,23 +447,18 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
 
 /// Reads at most `BUNDLE_BYTES_MAX + 1` bytes, so that verification can report an oversized envelope.
 pub(super) fn read_envelope_bytes(input: &mut dyn Read) -> io::Result<Vec<u8>> {
-    read_envelope_document(input).map(|(bytes, _)| bytes)
-}
-
-/// Like [`read_envelope_bytes`], but also returns the input as JSON, or null if it is not exactly one JSON value.
-pub(super) fn read_envelope_document(input: &mut dyn Read) -> io::Result<(Vec<u8>, Value)> {
     let mut bytes = Vec::new();
     input.take(BUNDLE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    let mut values = serde_json::Deserializer::from_slice(&bytes).into_iter::<Value>();
-    let first = values.next().and_then(Result::ok).unwrap_or_default();
+    // Only a short first line is parsed here, as in Ollama's streams.
+    let line_end = bytes.iter().take(STREAM_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
+    let first: Value = serde_json::from_slice(&bytes[..line_end.unwrap_or(0)]).unwrap_or_default();
     // A saved stream is not a forgery, so it must not get that verdict.
     if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it)) || first["done"] == false {
         return Err(io::Error::other(
             "this is a saved stream; export its answer with: bizra envelope export ID --request FILE",
         ));
     }
-    let document = if values.next().is_none() { first } else { Value::Null };
-    Ok((bytes, document))
+    Ok(bytes)
 }
 
 fn report_unreadable_input(

@@ -8,6 +8,7 @@ use bizra_api::federation::{
     FederationStatus, InviteRequest, InviteResponse, JoinRequest, MachineName, PeerListResponse,
     ProposalPage,
 };
+use bizra_api::inference::GeneratedAnswer;
 use bizra_domain::chain::CommitCertificate;
 use bizra_domain::consensus::SignedProposalDecision;
 use bizra_domain::federation::RecordedProposal;
@@ -122,7 +123,8 @@ pub(super) async fn invite(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let InviteArgs { duration, admin, uses, wait } = args;
-    let known = fetch_peers(client).await?;
+    let waits = !output.is_json && (wait || std::io::stdout().is_terminal());
+    let known = if waits { fetch_peers(client).await? } else { Vec::new() };
     let seconds = u32::try_from(duration.as_secs().max(1)).unwrap_or(u32::MAX);
     let body = InviteRequest {
         seconds: Some(seconds),
@@ -141,7 +143,7 @@ pub(super) async fn invite(
             "This node accepts connections from members at {addresses} until you run bizra federation leave."
         )?;
     }
-    if output.is_json || !(wait || std::io::stdout().is_terminal()) {
+    if !waits {
         return Ok(0);
     }
     writeln!(
@@ -187,11 +189,11 @@ pub(super) async fn join(
 }
 
 /// Returns the name of the peer that generated `response`, if a peer did.
-pub(super) async fn serving_peer_name(client: &NodeClient, response: &Value) -> Option<String> {
-    let backend = response["attempts"].as_array()?.last()?["backend"].as_str()?;
-    if response["tier"] != "Pool" {
-        return None;
-    }
+pub(super) async fn serving_peer_name(
+    client: &NodeClient,
+    response: &GeneratedAnswer,
+) -> Option<String> {
+    let backend = response.attempts.last().filter(|_| response.tier == "Pool")?.backend.as_str();
     let mut peers = fetch_peers(client).await.ok()?.into_iter();
     peers.find(|peer| peer.backend.as_deref() == Some(backend)).map(|peer| peer.name)
 }

@@ -1,11 +1,12 @@
 //! `bizra findings` and `bizra why`: alerts and failure timelines from the node's anomaly detection.
 
 use bizra_api::findings::{FindingList, LastFailureExplanation, SilenceRequest};
-use bizra_hunter::AnomalyAlert;
+use bizra_hunter::{AnomalyAlert, MonitoredMetric};
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::Value;
 
 use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
@@ -49,12 +50,13 @@ pub(super) async fn run(
         return output.print(&finding, |_| format!("Finding {id} is silenced for {hours} h.\n"));
     }
     let mut list = client.get(&["findings"]).await?;
-    let FindingList { mut findings, series, .. } = client.parse(&list)?;
-    let count = findings.len();
-    findings.retain(|it| args.all || it.resolved_ms.is_none() && it.silenced.is_none());
-    findings.sort_by_key(|it| (it.group, it.signal));
-    list["findings"] = json!(findings);
-    output.print(&list, |_| {
+    let count = list["findings"].as_array().map_or(0, Vec::len);
+    if let Some(findings) = list.get_mut("findings").and_then(|it| it.as_array_mut()) {
+        findings.retain(|it| args.all || it["resolved_ms"].is_null() && it["silenced"].is_null());
+        let signal = |it: &Value| MonitoredMetric::deserialize(&it["signal"]).ok();
+        findings.sort_by_key(|it| (it["group"].as_u64(), signal(it)));
+    }
+    output.print_response(client, &list, |FindingList { findings, series, .. }: &FindingList| {
         let mut shown = String::new();
         for group in findings.chunk_by(|a, b| a.group == b.group) {
             if group.len() > 1 {

@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bizra_api::memory::AppliedMemory;
+use bizra_api::inference::{
+    GeneratedAnswer, InferenceGenerateRequest, PromptWithRoutingOptions, TextDeltaEvent,
+};
+use bizra_api::parameters::{GenerationParameters, StopStrings};
 use bizra_os::private_file;
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
 use bizra_terminal::printable;
@@ -13,7 +16,7 @@ use rustix::fs::Access;
 use serde_json::{Value, json};
 
 use crate::client::{NodeClient, NodeSseStream};
-use crate::commands::{CommandOutputStreams, json_object_omitting_none, text_or_stdin};
+use crate::commands::{CommandOutputStreams, text_or_stdin};
 use crate::federation::serving_peer_name;
 use crate::{patterns, show};
 
@@ -100,25 +103,31 @@ pub(super) async fn run(
             CliError::Usage(format!("--out: cannot write to {}: {error}", folder.display()))
         })?;
     }
-    let body = json_object_omitting_none([
-        ("prompt", Some(json!(text_or_stdin(args.prompt.join(" "))?))),
-        ("system", args.system.map(Value::from)),
-        ("preferences_of", args.preferences_of.map(Value::from)),
-        ("memory", args.memory.then_some(json!(true))),
-        ("tier", args.tier.map(Value::from)),
-        ("model", args.model.map(Value::from)),
-        ("max_tokens", args.max_tokens.map(Value::from)),
-        ("temperature", args.temperature.map(Value::from)),
-        ("top_p", args.top_p.map(Value::from)),
-        ("top_k", args.top_k.map(Value::from)),
-        ("min_p", args.min_p.map(Value::from)),
-        ("repeat_penalty", args.repeat_penalty.map(Value::from)),
-        ("frequency_penalty", args.frequency_penalty.map(Value::from)),
-        ("presence_penalty", args.presence_penalty.map(Value::from)),
-        ("seed", args.seed.map(Value::from)),
-        ("stop", (!args.stop.is_empty()).then(|| json!(args.stop))),
-        ("stream", (!say.is_json).then_some(json!(true))),
-    ]);
+    let body = json!(InferenceGenerateRequest {
+        prompt: PromptWithRoutingOptions {
+            prompt: text_or_stdin(args.prompt.join(" "))?,
+            system: args.system,
+            preferences_of: args.preferences_of,
+            tier: args.tier,
+            model: args.model,
+            memory: args.memory.then_some(true),
+            stream: Some(!say.is_json),
+            ..PromptWithRoutingOptions::default()
+        },
+        generation: GenerationParameters {
+            max_tokens: args.max_tokens,
+            temperature: args.temperature,
+            top_p: args.top_p,
+            top_k: args.top_k,
+            min_p: args.min_p,
+            repeat_penalty: args.repeat_penalty,
+            frequency_penalty: args.frequency_penalty,
+            presence_penalty: args.presence_penalty,
+            seed: args.seed,
+            stop: (!args.stop.is_empty()).then_some(StopStrings::Several(args.stop)),
+            ..GenerationParameters::default()
+        },
+    });
     let answered = async {
         if say.is_json {
             client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await
@@ -152,7 +161,8 @@ pub(super) async fn run(
     if say.is_json {
         return say.print(&answer, |_| String::new());
     }
-    if let Ok(memory) = client.parse::<AppliedMemory>(&answer["memory"]) {
+    let answer: GeneratedAnswer = client.parse(&answer)?;
+    if let Some(memory) = &answer.memory {
         write!(say.errors, "{}", patterns::format_sources(&memory.sources))?;
     }
     let machine = serving_peer_name(client, &answer).await;
@@ -215,7 +225,7 @@ pub(super) async fn stream_generation(
         let data: Value = serde_json::from_str(&event.data)
             .map_err(|_| client.protocol_error("stream event is not valid JSON".to_owned()))?;
         match event.name.as_str() {
-            "token" => on_text(data["text"].as_str().unwrap_or_default())?,
+            "token" => on_text(&client.parse::<TextDeltaEvent>(&data)?.text)?,
             "done" => return Ok(data),
             "error" => return Err(CliError::StreamInterrupted { body: data }),
             // A newer node may send more kinds.

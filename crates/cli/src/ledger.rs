@@ -167,15 +167,23 @@ impl KeyLimitsArgs {
     }
 }
 
+/// Result of `bizra keys show`.
+#[derive(Debug, serde::Deserialize)]
+struct KeyWithUsage {
+    key: ApiKeyStatus,
+    usage: Vec<UsageReportRow>,
+}
+
 pub(super) async fn run_api_keys_command(
     command: KeysCommand,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
+    // As JSON, so that a change keeps the limits that only a newer node knows.
     let find = async |name: &str| {
-        let all: ApiKeyList = client.get_as(&["keys"]).await?;
-        let key = all.keys.into_iter().find(|key| key.name == name);
-        key.ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
+        let all = client.get(&["keys"]).await?;
+        let key = all["keys"].as_array().into_iter().flatten().find(|key| key["name"] == name);
+        key.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
     };
     match command {
         KeysCommand::List => {
@@ -209,14 +217,19 @@ pub(super) async fn run_api_keys_command(
         KeysCommand::Show { name } => {
             let key = find(&name).await?;
             let all = client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?;
-            let mut usage = client.parse::<UsageReport>(&all)?.usage;
-            usage.retain(|it| it.account == format!("key:{name}"));
-            output.print(&json!({ "key": key, "usage": usage }), |_| {
-                format!("{}\n{}", format_key(&key), format_usage_table(&usage))
-            })
+            let rows = all["usage"].as_array().into_iter().flatten();
+            let usage: Vec<_> = rows.filter(|it| it["account"] == format!("key:{name}")).collect();
+            output.print_response(
+                client,
+                &json!({ "key": key, "usage": usage }),
+                |it: &KeyWithUsage| {
+                    format!("{}\n{}", format_key(&it.key), format_usage_table(&it.usage))
+                },
+            )
         }
         KeysCommand::Change { name, terms } => {
-            let terms = terms.merge_into(json!(find(&name).await?.terms), client, output).await?;
+            let terms =
+                terms.merge_into(find(&name).await?["terms"].clone(), client, output).await?;
             let changed = client.post(&["keys", &name, "terms"], &terms).await?;
             output.print_response(client, &changed, format_key)
         }
@@ -282,11 +295,11 @@ pub(super) async fn print_usage_report(
     say: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let body = client.get_with_query(&["usage"], &[("days", days.to_string())]).await?;
-    let UsageReport { usage, balanced, .. } = client.parse(&body)?;
-    let warning =
-        if balanced { "" } else { "The ledger does not balance: the store is corrupt.\n" };
-    say.print(&body, |_| format_usage_table(&usage) + warning)?;
-    Ok(u8::from(!balanced))
+    say.print_response(client, &body, |it: &UsageReport| {
+        let warning = "The ledger does not balance: the store is corrupt.\n";
+        format_usage_table(&it.usage) + if it.balanced { "" } else { warning }
+    })?;
+    Ok(u8::from(body["balanced"] != true))
 }
 
 fn format_usage_table(usage: &[UsageReportRow]) -> String {

@@ -16,7 +16,7 @@ use bizra_config::Config;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
 use bizra_domain::model_store::hub::HuggingFaceModelRef;
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing};
-use bizra_domain::model_store::pulls::{PullInfo, PullState};
+use bizra_domain::model_store::pulls::PullInfo;
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
@@ -242,35 +242,33 @@ async fn pull_on_node(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let (pull, body) = await_pull_on_node(name, from, client, output).await?;
-    output.print(&body, show::format_key_value_lines)?;
-    Ok(u8::from(pull.state != PullState::Done))
+    let pull = await_pull_on_node(name, from, client, output).await?;
+    output.print(&pull, show::format_key_value_lines)?;
+    Ok(u8::from(pull["state"] != "done"))
 }
 
-/// Starts a model download on the node and shows its progress until it ends. Returns its final state, and the response
-/// that reported it. If the CLI is interrupted, the download continues on the node.
+/// Starts a model download on the node and shows its progress until it ends. Returns its final [`PullInfo`], as
+/// JSON. If the CLI is interrupted, the download continues on the node.
 pub(super) async fn await_pull_on_node(
     name: &ModelName,
     from: Option<String>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
-) -> Result<(PullInfo, Value), CliError> {
+) -> Result<Value, CliError> {
     let request = ModelPullRequest { name: name.as_str().to_owned(), from };
     let mut body = client.post(&["models", "pull"], &request).await?;
-    let mut pull: PullInfo = client.parse(&body)?;
     let mut display = ProgressDisplay::new(name.as_str(), output.is_json);
-    while matches!(pull.state, PullState::Queued | PullState::Running) {
-        let stage = match pull.stage {
-            None | Some(PullStage::Copying | PullStage::Verifying) => PullStage::Waiting,
-            Some(stage) => stage,
-        };
-        let PullInfo { id, bytes, total, reason, .. } = pull;
-        display.show(&PullProgress { stage, bytes, total, reason }, output.errors)?;
+    while body["state"] == "queued" || body["state"] == "running" {
+        // A stage that only a newer node knows costs the progress bar, not the download.
+        if let Ok(PullInfo { stage, bytes, total, reason, .. }) = client.parse(&body) {
+            let stage = stage.filter(|it| !matches!(it, PullStage::Copying | PullStage::Verifying));
+            let stage = stage.unwrap_or(PullStage::Waiting);
+            display.show(&PullProgress { stage, bytes, total, reason }, output.errors)?;
+        }
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        body = client.get(&["models", "pulls", &id]).await?;
-        pull = client.parse(&body)?;
+        body = client.get(&["models", "pulls", &show::format_cell(&body["id"])]).await?;
     }
-    Ok((pull, body))
+    Ok(body)
 }
 
 async fn import(

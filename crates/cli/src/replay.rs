@@ -37,7 +37,7 @@ use serde_json::{Value, json};
 use crate::args::AnswerVerificationArgs;
 use crate::commands::{CommandOutputStreams, open_input};
 use crate::envelope::{
-    CANNOT_CHECK, INVALID, VALID, read_envelope_document, verify_options_for_saved_file,
+    CANNOT_CHECK, INVALID, VALID, read_envelope_bytes, verify_options_for_saved_file,
 };
 use crate::target::NodeConnectionOptions;
 
@@ -82,9 +82,9 @@ pub(super) async fn run(
     target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let (bytes, document) = read_envelope_document(&mut *open_input(&args.file)?)
+    let bytes = read_envelope_bytes(&mut *open_input(&args.file)?)
         .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
-    if document.is_array() {
+    if bytes.trim_ascii_start().starts_with(b"[") {
         let advice = "a conversation has no questions; export one turn with: bizra envelope export ID --request FILE";
         return Err(CliError::Usage(advice.to_owned()));
     }
@@ -105,9 +105,6 @@ pub(super) async fn run(
         }
         (_, Some((envelope, bundle))) => {
             test.passed.push(("envelope", "valid".to_owned()));
-            if let Some(count @ 2..) = document["choices"].as_array().map(Vec::len) {
-                test.passed.push(("choices", format!("only the first of {count} is tested")));
-            }
             let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
             let lacks_salt =
                 bundle.salt.is_none() && payload.is_ok_and(|it| it.has_salted_prompt_hash());
@@ -121,7 +118,13 @@ pub(super) async fn run(
                             .to_owned(),
                     ));
                 }
-                (_, body) => parse_request_body(&body, &document)?,
+                (_, body) => {
+                    if let Some(count @ 2..) = body["n"].as_u64() {
+                        test.passed
+                            .push(("choices", format!("only the first of {count} is tested")));
+                    }
+                    parse_request_body(&body, &bytes)?
+                }
             };
             // Some chat templates include the current date.
             let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
@@ -164,7 +167,7 @@ pub(super) async fn run(
 
 /// Parses the original API request `body` of a signed answer, and returns the model inputs that it may have produced. A
 /// `bizra-api` child process does the parsing. `response` is the saved answer, as JSON.
-fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, CliError> {
+fn parse_request_body(body: &Value, response: &[u8]) -> Result<Vec<Question>, CliError> {
     let usage = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("cannot parse the original request: {reason}"))
     };
@@ -177,10 +180,8 @@ fn parse_request_body(body: &Value, response: &Value) -> Result<Vec<Question>, C
             .stdout(Stdio::piped())
             .spawn()?;
         // The child reads all its input before it writes.
-        child
-            .stdin
-            .take()
-            .map_or(Ok(()), |mut input| write!(input, "{}", json!([body, response])))?;
+        let pair = [format!("[{body},").as_bytes(), response, b"]"].concat();
+        child.stdin.take().map_or(Ok(()), |mut input| input.write_all(&pair))?;
         std::io::Result::Ok(serde_json::from_slice::<Result<_, String>>(
             &child.wait_with_output()?.stdout,
         )?)

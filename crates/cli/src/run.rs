@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use bizra_domain::inference::DEMO_NAME;
 use bizra_domain::inference::route::is_same_model;
-use bizra_domain::model_store::pulls::PullState;
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
 use bizra_terminal::fetch::{confirm, download_model_if_missing, is_pullable};
 use bizra_terminal::printable;
@@ -232,8 +231,8 @@ async fn offer_pull(
     if let Some(name) = listed.or(on_hub)
         && (assume_yes || confirm(&question)? == Some(true))
     {
-        let (pull, _) = models::await_pull_on_node(&name, None, &client, output).await?;
-        if let Some(reason) = pull.reason.filter(|_| pull.state != PullState::Done) {
+        let pull = models::await_pull_on_node(&name, None, &client, output).await?;
+        if let Some(reason) = pull["reason"].as_str().filter(|_| pull["state"] != "done") {
             return Err(CliError::Usage(format!("the download failed: {reason}")));
         }
     }

@@ -3,11 +3,13 @@
 use std::fmt::Write as _;
 
 use bizra_api::actors::{ActorTree, ActorTreeEntry};
+use bizra_api::constitution::ConstitutionResponse;
 use bizra_api::envelope::EnvelopeLogPage;
 use bizra_api::gates::GatesCheckResponse;
 use bizra_api::health::Health;
 use bizra_api::identity::KeystoreResponse;
-use bizra_api::inference::DiscoveredModelList;
+use bizra_api::inference::{DiscoveredModel, DiscoveredModelList, GeneratedAnswer};
+use bizra_gates::profile::GateProfile;
 use bizra_gates::score::ScoreSource;
 use bizra_terminal::printable;
 use serde::Serialize;
@@ -32,6 +34,14 @@ pub(crate) fn format_rows(header: &[&str], rows: impl IntoIterator<Item = Vec<St
 
 pub(crate) fn yes_or_no(is_yes: bool) -> &'static str {
     if is_yes { "yes" } else { "no" }
+}
+
+pub(crate) fn model_state(model: &DiscoveredModel) -> &'static str {
+    match (model.loaded, model.available) {
+        (true, _) => "in memory",
+        (_, true) => "ready",
+        _ => "not available",
+    }
 }
 
 /// Formats an object as aligned key-value lines. Omits nulls, empty arrays and nested objects; `--json` shows those.
@@ -106,36 +116,26 @@ fn push_actor_rows(actors: &[ActorTreeEntry], depth: usize, rows: &mut Vec<Vec<S
 }
 
 /// Formats a constitution (gate policy): its thresholds, its rules, and the gates enabled for each kind of content.
-pub(crate) fn format_constitution(answer: &Value) -> String {
-    let mut text = format_key_value_lines(&without_json_field(answer, "rules"));
-    let keys = ["id", "target", "metric", "comparator", "threshold", "enforcement"];
-    let mut rows =
-        vec![["RULE", "OF", "METRIC", "", "", "ENFORCED", "COSTS"].map(str::to_owned).to_vec()];
-    for rule in answer["rules"].as_array().into_iter().flatten() {
-        let mut row: Vec<String> =
-            keys.iter().map(|key| format_json_for_terminal(&rule[*key])).collect();
-        row.push(format_json_for_terminal(&rule["penalty"]["kind"]));
-        rows.push(row);
-    }
-    text.push('\n');
-    text.push_str(&format_table(&rows));
-    let mut rows = vec![["PROFILE", "GATES"].map(str::to_owned).to_vec()];
-    for (profile, terms) in answer["profiles"].as_object().into_iter().flatten() {
-        let gates = terms["gates"].as_object().into_iter().flatten();
-        let gates: Vec<_> = gates
-            .map(|(gate, how)| format!("{gate} ({})", format_json_for_terminal(how)))
-            .collect();
-        rows.push(vec![profile.clone(), gates.join(", ")]);
-    }
-    text.push('\n');
-    text.push_str(&format_table(&rows));
-    text
-}
-
-fn without_json_field(response: &Value, key: &str) -> Value {
-    let mut members = response.as_object().cloned().unwrap_or_default();
-    members.remove(key);
-    Value::Object(members)
+pub(crate) fn format_constitution(policy: &ConstitutionResponse) -> String {
+    let rules = policy.rules.iter().map(|it| {
+        let penalty = &json!(it.penalty)["kind"];
+        row![it.id, it.target, it.metric, it.comparator, it.threshold, it.enforcement, penalty]
+    });
+    let profiles = GateProfile::ALL.map(|profile| {
+        let gates = policy.profiles.settings(profile).gates.iter();
+        let gates =
+            gates.map(|(gate, how)| format!("{} ({})", format_cell(gate), format_cell(how)));
+        row![profile.as_str(), gates.collect::<Vec<_>>()]
+    });
+    [
+        format_key_value_lines(&json!(ConstitutionResponse {
+            rules: Vec::new(),
+            ..policy.clone()
+        })),
+        format_rows(&["RULE", "OF", "METRIC", "", "", "ENFORCED", "COSTS"], rules),
+        format_rows(&["PROFILE", "GATES"], profiles),
+    ]
+    .join("\n")
 }
 
 /// Formats a page of the envelope log, with a pagination hint.
@@ -179,30 +179,19 @@ pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
 }
 
 /// Formats a one-line summary of a generation: model, tier or peer, token counts, finish reason and speed.
-pub(crate) fn format_generation_summary(answer: &Value, machine: Option<&str>) -> String {
+pub(crate) fn format_generation_summary(answer: &GeneratedAnswer, machine: Option<&str>) -> String {
+    let GeneratedAnswer { model, prompt_tokens, completion_tokens, finish_reason, .. } = answer;
+    let (place, rate) = (machine.unwrap_or(&answer.tier), answer.tokens_per_second);
     let mut line = format!(
-        "[{} on {}, {} + {} tokens, {}",
-        format_json_for_terminal(&answer["model"]),
-        machine.map_or_else(|| format_json_for_terminal(&answer["tier"]), printable::escape_line),
-        format_json_for_terminal(&answer["prompt_tokens"]),
-        format_json_for_terminal(&answer["completion_tokens"]),
-        format_json_for_terminal(&answer["finish_reason"]),
+        "[{model} on {place}, {prompt_tokens} + {completion_tokens} tokens, {finish_reason}, {rate:.1} tokens/s"
     );
-    if let Some(rate) = answer["tokens_per_second"].as_f64() {
-        let _ = write!(line, ", {rate:.1} tokens/s");
+    if let Some(served) = &answer.served_model {
+        let _ = write!(line, ", served as {served}");
     }
-    if answer["served_model"].is_string() {
-        let _ = write!(line, ", served as {}", format_json_for_terminal(&answer["served_model"]));
+    if let Some(tier) = answer.requested_tier.as_ref().filter(|_| answer.degraded) {
+        let _ = write!(line, ", instead of tier {tier}");
     }
-    if answer["degraded"] == true {
-        let _ = write!(
-            line,
-            ", instead of tier {}",
-            format_json_for_terminal(&answer["requested_tier"])
-        );
-    }
-    line.push(']');
-    line
+    printable::escape_line(&line) + "]"
 }
 
 /// Formats the signing keys as a table, including the successor of each rotated key.
@@ -357,9 +346,7 @@ inference *  running     1.5m  1       0         0/8
     #[test]
     fn an_answer_of_another_shape_is_shown_without_panicking() {
         for answer in [json!(null), json!([1]), json!({"actors": 3}), json!({"models": [7]})] {
-            for show in [format_key_value_lines, format_constitution] {
-                show(&answer);
-            }
+            format_key_value_lines(&answer);
         }
     }
 
@@ -382,7 +369,10 @@ refused: too low (RejectGateSNR)
     fn a_degraded_answer_says_so() {
         let answer = json!({ "model": "demo", "tier": "Edge", "requested_tier": "Local",
             "degraded": true, "prompt_tokens": 2, "completion_tokens": 3,
-            "finish_reason": "length", "tokens_per_second": 41.26 });
+            "finish_reason": "length", "tokens_per_second": 41.26, "request_id": "", "text": "",
+            "attempts": [], "tokens_estimated": false, "duration_ms": 1, "queue_ms": 0, "ttft_ms": 1,
+            "envelope": {} });
+        let answer = serde_json::from_value(answer).unwrap();
         let line = "[demo on Edge, 2 + 3 tokens, length, 41.3 tokens/s, instead of tier Local]";
         assert_eq!(format_generation_summary(&answer, None), line);
         assert!(

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
+use bizra_api::constitution::ConstitutionResponse;
+use bizra_gates::constitution::Constitution;
 use serde_json::{Value, json};
 
 use crate::cli::{told, write_token};
@@ -70,86 +72,125 @@ fn is_harmless(text: &str) -> bool {
 /// Terminal escapes (set title, clear screen, bell, carriage return) in 7-bit and 8-bit form, and bidi overrides.
 const EVIL: &str = "x\u{1b}]0;t\u{7}\u{1b}[2J\u{9b}2J\r\u{8}\u{7f}\u{202e}\u{2066}y";
 
+/// [`EVIL`] as the CLI prints it. Output that lacks it did not come from a formatter.
+const ESCAPED: &str = "x\\u{1b}]0;t";
+
 #[test]
 fn responses_cannot_inject_terminal_escapes() {
-    let failure = json!({ "class": EVIL, "reason": EVIL });
-    let actor = json!({ "name": EVIL, "state": EVIL, "incarnation": EVIL, "last_failure": failure,
-        "children": [{ "name": EVIL, "state": EVIL, "children": [] }] });
-    let body = json!({
-        "status": EVIL, "actors": [actor], "models": [{ "name": EVIL, "note": EVIL }],
-        "error": EVIL, "code": EVIL, "details": EVIL, EVIL: EVIL,
-        "identities": [{ "node_id": EVIL, "label": EVIL, "public_key": EVIL }],
-        "envelopes": [{ "id": EVIL, "at": EVIL, "sender": EVIL }], "next": EVIL,
-        "rules": [{ "id": EVIL, "metric": EVIL }], "profiles": { EVIL: { "gates": { EVIL: EVIL } } },
-        "results": [{ "gate": EVIL }], "passed": false, "reason": EVIL, "text": EVIL, "model": EVIL,
-        "rotation": { "x": EVIL }, "tier": EVIL,
-    });
-    let health = json!({ "status": EVIL, "actors": { EVIL: EVIL } });
-    // The CLI formats only responses that are complete, and reports the others as errors.
-    let full_health = json!({
+    let health = json!({
         "status": EVIL, "actors": { EVIL: EVIL }, "reason": EVIL, "version": EVIL,
         "uptime_seconds": 1, "requests_served": 0, "requests_failed": 0, "inference_ready": true,
     });
-    let full = json!({
-        "actors": [{
-            "name": EVIL, "state": EVIL, "incarnation": 1, "restarts": 0, "critical": false,
-            "last_failure": { "class": EVIL, "reason": EVIL, "at_ms": 1 }, "queue_depth": 0,
-            "queue_depth_max": 1, "handled": [], "failures": [], "children": [], "callers": {},
-            "processes": [],
-        }],
-        "models": [{
-            "name": EVIL, "note": EVIL, "tier": EVIL, "backend": EVIL, "available": true,
-            "loaded": true, "calls_tools": true, "reads_images": true, "decides": true,
-            "capabilities": [], "last_seen": 0,
-        }],
+    let actors = json!({ "actors": [{
+        "name": EVIL, "state": EVIL, "incarnation": 1, "restarts": 0, "critical": false,
+        "last_failure": { "class": EVIL, "reason": EVIL, "at_ms": 1 }, "queue_depth": 0,
+        "queue_depth_max": 1, "handled": [], "failures": [], "children": [], "callers": {},
+        "processes": [],
+    }] });
+    let models = json!({ "model": EVIL, "models": [{
+        "name": "m", "note": EVIL, "tier": EVIL, "backend": EVIL, "available": true, "loaded": true,
+        "calls_tools": true, "reads_images": true, "decides": true, "capabilities": [], "last_seen": 0,
+    }] });
+    let verified = json!({ "ok": true, "models": [
+        { "name": "a", "sha256": "0".repeat(64), "condition": "damaged", "reason": EVIL, "repair": EVIL },
+        { "name": "b", "sha256": "0".repeat(64), "condition": "missing", "repair": EVIL },
+    ] });
+    let mut constitution = ConstitutionResponse::from(&Constitution::default());
+    (constitution.version, constitution.rules[0].id) = (EVIL.to_owned(), EVIL.to_owned());
+    let identities = json!({
         "identities": [{ "node_id": EVIL, "label": EVIL, "public_key": EVIL, "active": true }],
-        "envelopes": [{
-            "id": EVIL, "at": EVIL, "sender": EVIL, "content_hash": EVIL, "constitution": EVIL,
-        }],
-        "next": EVIL, "results": [], "passed": false, "all_passed": false, "reason": EVIL,
-        "code": EVIL, "warnings": [], "profile": "check", "constitution_digest": EVIL,
     });
-    for (status, body) in [
-        ("200 OK", &full),
-        ("200 OK", &full_health),
-        ("503 Service Unavailable", &full_health),
-        ("200 OK", &body),
-        ("200 OK", &health),
-        ("503 Service Unavailable", &health),
-        ("400 Bad", &body),
+    let envelopes = json!({ "next": EVIL, "envelopes": [
+        { "id": EVIL, "at": EVIL, "sender": EVIL, "content_hash": EVIL, "constitution": EVIL },
+    ] });
+    let gates = json!({
+        "results": [], "passed": false, "all_passed": false, "reason": EVIL, "code": EVIL,
+        "warnings": [], "profile": "check", "constitution_digest": EVIL,
+    });
+    let any = json!({ EVIL: EVIL, "rotation": { EVIL: EVIL } });
+    for (command, body) in [
+        ("status", &any),
+        ("health", &health),
+        ("actors", &actors),
+        ("models", &models),
+        ("list", &models),
+        ("ps", &models),
+        ("show m", &models),
+        ("stop m", &models),
+        ("models verify", &verified),
+        ("constitution show", &json!(constitution)),
+        ("gates check x", &gates),
+        ("identity list", &identities),
+        ("identity sign x", &any),
+        ("identity rotate", &any),
+        ("envelope log", &envelopes),
+        ("envelope find x", &any),
     ] {
+        let (port, _heads) = answering("200 OK", "application/json", body.to_string());
+        let args: Vec<_> = command.split(' ').collect();
+        let (_, out, errors) = run(port, &args);
+        assert!(out.contains(ESCAPED) && is_harmless(&out), "{command}: {out:?} {errors:?}");
+        let (_, out, errors) = run(port, &[&args[..], &["--json"]].concat());
+        assert!(out.contains("x\\u001b]0;t") && is_harmless(&out), "{command}: {out:?} {errors:?}");
+        serde_json::from_str::<Value>(&out).unwrap();
+    }
+}
+
+#[test]
+fn errors_cannot_inject_terminal_escapes() {
+    let error = json!({ "error": EVIL, "code": EVIL, "details": EVIL });
+    // The second is reported as a response of another shape, which the message quotes.
+    for (status, body) in
+        [("400 Bad", error), ("200 OK", json!({ "actors": EVIL, "models": EVIL }))]
+    {
         let (port, _heads) = answering(status, "application/json", body.to_string());
-        for args in [
-            &["status"][..],
-            &["health"],
-            &["actors"],
-            &["models"],
-            &["constitution", "show"],
-            &["gates", "check", "x"],
-            &["identity", "list"],
-            &["identity", "sign", "x"],
-            &["identity", "rotate"],
-            &["envelope", "log"],
-            &["envelope", "find", "x"],
-            &["generate", "x"],
-            &["chaos", "--for", "50ms"],
-        ] {
-            for json in [&[][..], &["--json"]] {
-                let (_, out, errors) = run(port, &[args, json].concat());
-                assert!(is_harmless(&out) && is_harmless(&errors), "{args:?}: {out:?} {errors:?}");
-                if !json.is_empty() && args[0] != "chaos" {
-                    serde_json::from_str::<Value>(&out).unwrap();
-                }
-            }
+        for args in [&["actors"][..], &["run", "m", "x"], &["chaos", "--for", "50ms"]] {
+            let (code, _, errors) = run(port, args);
+            assert!(
+                code == 1 && errors.contains("]0;t") && is_harmless(&errors),
+                "{args:?}: {errors:?}"
+            );
         }
     }
+}
+
+#[test]
+fn json_output_passes_on_what_only_a_newer_node_knows() {
+    let key = json!({
+        "name": "alice", "terms": { "added_later": 1 }, "expired": false, "suspended": false,
+        "tokens_today": 0, "tokens_reserved": 0,
+    });
+    let body = json!({
+        "keys": [key], "usage": [{ "account": "key:alice", "added_later": 1 }], "balanced": true,
+        "findings": [{ "signal": "added_later" }], "id": "1", "state": "done", "stage": "added_later",
+        "ending": { "envelope": {} },
+    });
+    let (port, _heads) = answering("200 OK", "application/json", body.to_string());
+    let agent = tempfile::tempdir().unwrap();
+    std::fs::write(agent.path().join("agent.toml"), "name = 'a'\ncode = 'agent.toml'").unwrap();
+    for args in [
+        &["keys", "show", "alice"][..],
+        &["keys", "change", "alice", "--priority", "2"],
+        &["usage"],
+        &["findings"],
+        &["pull", "m"],
+        &["agent", "run", agent.path().to_str().unwrap(), "--wait"],
+    ] {
+        let (code, out, _) = run(port, &[args, &["--json"]].concat());
+        assert!(code == 0 && out.contains("added_later"), "{args:?}: {out}");
+    }
+    assert!(run(port, &["keys"]).1.contains("alice"), "the table omits unknown limits");
 }
 
 #[test]
 fn streamed_text_is_sanitized_and_a_stream_without_proof_fails() {
     let event = |name: &str, data: Value| format!("event: {name}\ndata: {data}\n\n");
     let token = event("token", json!({ "text": format!("{EVIL}\n") }));
-    let done = json!({ "text": EVIL, "model": EVIL, "tier": EVIL, "finish_reason": EVIL });
+    let done = json!({
+        "text": EVIL, "model": EVIL, "tier": EVIL, "finish_reason": EVIL, "request_id": "",
+        "degraded": false, "attempts": [], "prompt_tokens": 1, "completion_tokens": 1, "envelope": {},
+        "tokens_estimated": false, "duration_ms": 1, "queue_ms": 0, "ttft_ms": 1, "tokens_per_second": 1,
+    });
     let error = json!({ "error": EVIL, "code": EVIL });
     for (last, code, part) in [
         (event("done", done), 0, "tokens"),

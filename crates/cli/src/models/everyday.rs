@@ -61,11 +61,7 @@ pub(crate) async fn list(
 ) -> Result<u8, CliError> {
     let list = DiscoveredModelList { models: fetch_models(target).await? };
     let rows = list.models.iter().map(|it| {
-        let state = match (it.available, it.loaded) {
-            (false, _) => "unavailable",
-            (true, true) => "loaded",
-            (true, false) => "ready",
-        };
+        let state = show::model_state(it);
         let parameters = it.parameters.map(format_parameters);
         show::row![it.name, size(it.file_bytes), parameters, it.quantization, it.backend, state]
     });
@@ -116,9 +112,7 @@ pub(crate) async fn show_model(
     let stored = stored.as_ref();
     let state = match stored {
         Some(it) if !is_installed(it) => format!("not installed; bizra pull {}", it.name),
-        _ if model.loaded => "loaded".to_owned(),
-        _ if model.available => "ready".to_owned(),
-        _ => "unavailable".to_owned(),
+        _ => show::model_state(&model).to_owned(),
     };
     let details = json!({
         "name": model.name,

@@ -3,6 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bizra_api::actors::ActorTree;
+use bizra_api::backends::BackendStatus;
+use bizra_api::federation::PeerListResponse;
+use bizra_api::health::Health;
+use bizra_api::inference::DiscoveredModel;
+use bizra_api::ws::EventFrame;
 use bizra_terminal::error::CliError;
 use ratatui::crossterm::event::{Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use ratatui::widgets::TableState;
@@ -10,9 +16,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::top::chat::{ChatSubmission, ChatTabState};
-use crate::top::feed::{NodeUpdate, PolledApiResource};
+use crate::top::feed::{NodeUpdate, PolledResponse};
 use crate::top::input::LineInput;
-use crate::top::tree::{ActorTreeNode, ActorTreeView};
+use crate::top::tree::ActorTreeView;
 
 /// Maximum events kept for the log view; the oldest are dropped first.
 const EVENTS_MAX: usize = 1000;
@@ -87,10 +93,10 @@ pub(super) struct Dashboard {
     pub(super) url: String,
     /// Connection error, while the node is unavailable.
     pub(super) connection_error: Option<String>,
-    pub(super) health: Value,
-    pub(super) models: Value,
-    pub(super) backends: Value,
-    pub(super) machines: Value,
+    pub(super) health: Option<Health>,
+    pub(super) models: Vec<DiscoveredModel>,
+    pub(super) backends: Vec<BackendStatus>,
+    pub(super) machines: Option<PeerListResponse>,
     /// Health check latencies, newest first; `None` for a failed check.
     pub(super) latencies: VecDeque<Option<Duration>>,
     /// Requests served per second between the last two health checks.
@@ -113,7 +119,7 @@ pub(super) struct Dashboard {
     /// Scroll offset of the event log view, in lines from the bottom.
     pub(super) log_scroll: usize,
     /// Node events, newest first.
-    pub(super) events: VecDeque<Value>,
+    pub(super) events: VecDeque<EventFrame>,
 }
 
 impl Dashboard {
@@ -141,29 +147,28 @@ impl Dashboard {
                 self.connection_error = Some(error.to_text());
                 self.record_latency(None);
             }
-            NodeUpdate::Polled(subject, answer, time) => {
+            NodeUpdate::Polled(response, time) => {
                 self.connection_error = None;
-                match subject {
-                    PolledApiResource::Health => self.update_health(answer, time),
-                    PolledApiResource::Actors => self.update_actors(answer),
-                    PolledApiResource::Models => self.models = answer,
-                    PolledApiResource::Backends => self.backends = answer,
-                    PolledApiResource::Machines => self.machines = answer,
+                match response {
+                    Ok(PolledResponse::Health(health)) => self.update_health(health, time),
+                    Ok(PolledResponse::Actors(tree)) => self.update_actors(tree),
+                    Ok(PolledResponse::Models(list)) => self.models = list.models,
+                    Ok(PolledResponse::Backends(list)) => self.backends = list.backends,
+                    Ok(PolledResponse::Machines(list)) => self.machines = Some(list),
+                    Err(error) => self.notice = error.to_text(),
                 }
             }
         }
     }
 
-    fn update_health(&mut self, health: Value, latency: Duration) {
-        let served = |health: &Value| health["requests_served"].as_f64();
-        let now = Instant::now();
-        let before = self.health_updated_at.replace(now).zip(served(&self.health));
-        if let (Some((then, before)), Some(served)) = (before, served(&health)) {
+    fn update_health(&mut self, health: Health, latency: Duration) {
+        let (now, served) = (Instant::now(), health.requests_served);
+        let before = self.health_updated_at.replace(now).zip(self.health.replace(health));
+        if let Some((then, before)) = before {
             // The counter resets when the node restarts.
-            let more = if served >= before { served - before } else { served };
-            self.request_rate = more / now.duration_since(then).as_secs_f64().max(0.001);
+            let more = served.checked_sub(before.requests_served).unwrap_or(served);
+            self.request_rate = more as f64 / now.duration_since(then).as_secs_f64().max(0.001);
         }
-        self.health = health;
         self.record_latency(Some(latency));
     }
 
@@ -172,11 +177,7 @@ impl Dashboard {
         self.latencies.truncate(LATENCY_SAMPLES_MAX);
     }
 
-    fn update_actors(&mut self, mut response: Value) {
-        let Ok(actors) = serde_json::from_value::<Vec<ActorTreeNode>>(response["actors"].take())
-        else {
-            return;
-        };
+    fn update_actors(&mut self, ActorTree { actors }: ActorTree) {
         let now = Instant::now();
         let before = self.tree_updated_at.replace(now);
         self.tree.replace_actors(actors, now.duration_since(before.unwrap_or(now)));
@@ -378,10 +379,7 @@ impl Dashboard {
     /// Returns the next available model for the chat's model selector, or `None` (automatic selection) after the last
     /// one.
     fn next_selectable_model(&self) -> Option<String> {
-        let models = self.models["models"].as_array().into_iter().flatten();
-        let mut names = models
-            .filter(|model| model["available"] == true)
-            .filter_map(|model| model["name"].as_str().map(str::to_owned));
+        let mut names = self.models.iter().filter(|it| it.available).map(|it| it.name.clone());
         match &self.model {
             None => names.next(),
             Some(present) => names.skip_while(|name| name != present).nth(1),

@@ -2,6 +2,12 @@
 
 use std::time::Duration;
 
+use bizra_api::actors::ActorTree;
+use bizra_api::backends::Backends;
+use bizra_api::federation::PeerListResponse;
+use bizra_api::health::Health;
+use bizra_api::inference::DiscoveredModelList;
+use bizra_api::ws::EventFrame;
 use bizra_terminal::error::CliError;
 use reqwest::Method;
 use serde_json::Value;
@@ -10,39 +16,32 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{NodeClient, NodeConnectionOptions, NodeResponse};
 
-/// Resource of the node's API that the dashboard polls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PolledApiResource {
-    Health,
-    Actors,
-    Models,
-    Backends,
-    Machines,
+/// Response of one of the resources that the dashboard polls.
+#[derive(Debug)]
+pub(super) enum PolledResponse {
+    Health(Health),
+    Actors(ActorTree),
+    Models(DiscoveredModelList),
+    Backends(Backends),
+    Machines(PeerListResponse),
 }
 
-/// Polling rule for a resource: its path, the interval, and the event topic that triggers an early poll.
-struct ResourcePollSchedule {
-    resource: PolledApiResource,
-    path: &'static [&'static str],
-    interval: Duration,
-    topic: &'static str,
-}
+/// Polling rule for a resource: its path, the interval in seconds, the event topic that triggers an early poll, and the
+/// parser of its response.
+type PollRule = (
+    &'static [&'static str],
+    u64,
+    &'static str,
+    fn(&NodeClient, &Value) -> Result<PolledResponse, CliError>,
+);
 
-const fn poll_schedule(
-    subject: PolledApiResource,
-    path: &'static [&'static str],
-    seconds: u64,
-    topic: &'static str,
-) -> ResourcePollSchedule {
-    ResourcePollSchedule { resource: subject, path, interval: Duration::from_secs(seconds), topic }
-}
-
-const POLL_RULES: [ResourcePollSchedule; 5] = [
-    poll_schedule(PolledApiResource::Health, &["health"], 2, "actors"),
-    poll_schedule(PolledApiResource::Actors, &["actors"], 2, "actors"),
-    poll_schedule(PolledApiResource::Models, &["inference", "models"], 10, "models"),
-    poll_schedule(PolledApiResource::Backends, &["inference", "backends"], 5, "inference"),
-    poll_schedule(PolledApiResource::Machines, &["federation", "peers"], 10, "federation"),
+#[rustfmt::skip]
+const POLL_RULES: [PollRule; 5] = [
+    (&["health"], 2, "actors", |client, it| client.parse(it).map(PolledResponse::Health)),
+    (&["actors"], 2, "actors", |client, it| client.parse(it).map(PolledResponse::Actors)),
+    (&["inference", "models"], 10, "models", |client, it| client.parse(it).map(PolledResponse::Models)),
+    (&["inference", "backends"], 5, "inference", |client, it| client.parse(it).map(PolledResponse::Backends)),
+    (&["federation", "peers"], 10, "federation", |client, it| client.parse(it).map(PolledResponse::Machines)),
 ];
 
 /// Event topics shown in the log view.
@@ -63,10 +62,10 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 pub(super) enum NodeUpdate {
     /// Connected to the node at this URL.
     Connected(String),
-    /// Response to a poll, with its latency.
-    Polled(PolledApiResource, Value, Duration),
+    /// Response to a poll, or the reason why it cannot be read, with its latency.
+    Polled(Result<PolledResponse, CliError>, Duration),
     /// Event received over the WebSocket.
-    Event(Value),
+    Event(EventFrame),
     /// The node is unreachable or rejects this client.
     Disconnected(CliError),
 }
@@ -113,18 +112,18 @@ async fn forward_updates_until_disconnect(
         tokio::select! {
             event = event => {
                 let Some(event) = event? else { return Ok(()) };
-                for (due, look) in due.iter_mut().zip(&POLL_RULES) {
-                    if event["topic"] == look.topic {
+                for (due, (_, _, topic, _)) in due.iter_mut().zip(POLL_RULES) {
+                    if event.topic == topic {
                         *due = (*due).min(Instant::now() + EVENT_DEBOUNCE);
                     }
                 }
                 let _ = updates.send(NodeUpdate::Event(event)).await;
             }
             () = sleep_until(next) => {
-                for (due, look) in due.iter_mut().zip(&POLL_RULES) {
+                for (due, rule @ (_, interval_s, ..)) in due.iter_mut().zip(POLL_RULES) {
                     if *due <= Instant::now() {
-                        poll_resource(client, look, updates).await?;
-                        *due = Instant::now() + look.interval;
+                        poll_resource(client, rule, updates).await?;
+                        *due = Instant::now() + Duration::from_secs(interval_s);
                     }
                 }
             }
@@ -135,20 +134,18 @@ async fn forward_updates_until_disconnect(
 
 async fn poll_resource(
     client: &NodeClient,
-    schedule: &ResourcePollSchedule,
+    (path, _, _, parse): PollRule,
     updates: &Sender<NodeUpdate>,
 ) -> Result<(), CliError> {
     let began = Instant::now();
-    let NodeResponse { status, body } =
-        client.send(Method::GET, schedule.path, None, POLL_TIMEOUT).await?;
-    match status {
-        401 | 403 => return Err(CliError::Refused { status, body }),
+    let NodeResponse { status, body } = client.send(Method::GET, path, None, POLL_TIMEOUT).await?;
+    let response = match (status, parse(client, &body)) {
+        (401 | 403, _) => return Err(CliError::Refused { status, body }),
         // An unhealthy node responds with 503 and a normal health body.
-        503 if schedule.resource == PolledApiResource::Health && body["status"].is_string() => {}
-        200 => {}
+        (200, response) | (503, response @ Ok(PolledResponse::Health(_))) => response,
         // A subsystem is down, which the health status shows. Keep the last data on screen.
         _ => return Ok(()),
-    }
-    let _ = updates.send(NodeUpdate::Polled(schedule.resource, body, began.elapsed())).await;
+    };
+    let _ = updates.send(NodeUpdate::Polled(response, began.elapsed())).await;
     Ok(())
 }

@@ -1,50 +1,10 @@
 //! Flattens the supervision tree into rows, with folding, filtering and sorting.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use serde::Deserialize;
-
-/// Actor as returned by `GET /api/v1/actors`. Missing fields take their default values.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ActorTreeNode {
-    pub(super) name: String,
-    pub(super) state: String,
-    pub(super) incarnation: u64,
-    pub(super) uptime_seconds: Option<f64>,
-    pub(super) restarts: u64,
-    pub(super) queue_depth: u64,
-    pub(super) queue_depth_max: u64,
-    pub(super) critical: bool,
-    pub(super) handling: Option<String>,
-    pub(super) handled: Vec<MessageKindStats>,
-    pub(super) failures: Vec<ActorFailureRecord>,
-    pub(super) children: Vec<ActorTreeNode>,
-    pub(super) callers: BTreeMap<String, u64>,
-    pub(super) pid: Option<u32>,
-    /// Child processes of the actor, such as inference engines. [`nest_processes_under_actors`] moves them to `children`.
-    processes: Vec<ActorTreeNode>,
-}
-
-/// Number of messages of one type that an actor has handled, and the total time spent on them.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct MessageKindStats {
-    pub(super) kind: String,
-    pub(super) count: u64,
-    pub(super) seconds: f64,
-}
-
-/// Recorded failure of an actor.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ActorFailureRecord {
-    pub(super) class: String,
-    pub(super) reason: String,
-    pub(super) at_ms: i64,
-}
+use bizra_api::actors::ActorTreeEntry;
 
 /// Sort order of sibling actors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,7 +42,7 @@ impl ActorSortOrder {
 /// Visible row of the supervision tree in the actors view.
 #[derive(Debug)]
 pub(super) struct TreeRow<'a> {
-    pub(super) actor: &'a ActorTreeNode,
+    pub(super) actor: &'a ActorTreeEntry,
     pub(super) depth: usize,
     pub(super) is_folded: bool,
 }
@@ -90,7 +50,7 @@ pub(super) struct TreeRow<'a> {
 /// Supervision tree with its view state: folding, filter and sort order.
 #[derive(Debug, Default)]
 pub(super) struct ActorTreeView {
-    actors: Vec<ActorTreeNode>,
+    actors: Vec<ActorTreeEntry>,
     /// Messages per second, by actor name.
     rates: HashMap<String, f64>,
     pub(super) folded: HashSet<String>,
@@ -101,7 +61,7 @@ pub(super) struct ActorTreeView {
 
 impl ActorTreeView {
     /// Replaces the displayed actors and computes their message rates over `elapsed`, the time since the last update.
-    pub(super) fn replace_actors(&mut self, mut actors: Vec<ActorTreeNode>, elapsed: Duration) {
+    pub(super) fn replace_actors(&mut self, mut actors: Vec<ActorTreeEntry>, elapsed: Duration) {
         nest_processes_under_actors(&mut actors);
         let before = handled_message_counts(&self.actors);
         let now = handled_message_counts(&actors);
@@ -118,7 +78,7 @@ impl ActorTreeView {
     }
 
     /// Returns the actor's messages per second between the last two updates.
-    pub(super) fn messages_per_second(&self, actor: &ActorTreeNode) -> f64 {
+    pub(super) fn messages_per_second(&self, actor: &ActorTreeEntry) -> f64 {
         self.rates.get(&actor.name).copied().unwrap_or_default()
     }
 
@@ -131,17 +91,17 @@ impl ActorTreeView {
 
     fn push_rows<'a>(
         &'a self,
-        actors: &'a [ActorTreeNode],
+        actors: &'a [ActorTreeEntry],
         depth: usize,
         rows: &mut Vec<TreeRow<'a>>,
     ) {
-        let mut actors: Vec<&ActorTreeNode> =
+        let mut actors: Vec<&ActorTreeEntry> =
             actors.iter().filter(|it| self.matches_search(it)).collect();
         match self.order {
             ActorSortOrder::Start => {}
             ActorSortOrder::Name => actors.sort_by(|a, b| a.name.cmp(&b.name)),
             ActorSortOrder::Queue => {
-                actors.sort_by_key(|it| Reverse(subtree_max(it, &|it| it.queue_depth)))
+                actors.sort_by_key(|it| Reverse(subtree_max(it, &|it| it.queue_depth as u64)))
             }
             ActorSortOrder::Restarts => {
                 actors.sort_by_key(|it| Reverse(subtree_max(it, &|it| it.restarts)))
@@ -153,7 +113,7 @@ impl ActorTreeView {
                     clippy::cast_sign_loss,
                     reason = "saturates"
                 )]
-                let rate = |it: &ActorTreeNode| (self.messages_per_second(it) * 1000.0) as u64;
+                let rate = |it: &ActorTreeEntry| (self.messages_per_second(it) * 1000.0) as u64;
                 actors.sort_by_key(|it| Reverse(subtree_max(it, &rate)));
             }
         }
@@ -166,7 +126,7 @@ impl ActorTreeView {
         }
     }
 
-    fn matches_search(&self, actor: &ActorTreeNode) -> bool {
+    fn matches_search(&self, actor: &ActorTreeEntry) -> bool {
         actor.name.to_lowercase().contains(&self.search)
             || actor.children.iter().any(|it| self.matches_search(it))
     }
@@ -174,7 +134,7 @@ impl ActorTreeView {
 
 /// Moves each actor's child processes, such as inference engines, into its `children`, so that they are shown as tree
 /// rows.
-fn nest_processes_under_actors(actors: &mut [ActorTreeNode]) {
+fn nest_processes_under_actors(actors: &mut [ActorTreeEntry]) {
     for actor in actors {
         actor.children.append(&mut actor.processes);
         nest_processes_under_actors(&mut actor.children);
@@ -182,13 +142,13 @@ fn nest_processes_under_actors(actors: &mut [ActorTreeNode]) {
 }
 
 /// Returns the maximum of `value` over an actor's subtree, so that a group sorts by its busiest actor.
-fn subtree_max(actor: &ActorTreeNode, value: &dyn Fn(&ActorTreeNode) -> u64) -> u64 {
+fn subtree_max(actor: &ActorTreeEntry, value: &dyn Fn(&ActorTreeEntry) -> u64) -> u64 {
     let below = actor.children.iter().map(|it| subtree_max(it, value));
     below.fold(value(actor), u64::max)
 }
 
 /// Returns the total number of handled messages, by actor name.
-fn handled_message_counts(actors: &[ActorTreeNode]) -> HashMap<String, u64> {
+fn handled_message_counts(actors: &[ActorTreeEntry]) -> HashMap<String, u64> {
     let mut all = HashMap::new();
     for actor in actors {
         all.insert(actor.name.clone(), actor.handled.iter().map(|kind| kind.count).sum());
@@ -204,11 +164,15 @@ mod tests {
     use super::*;
 
     fn actor(name: &str, queue: u64, count: u64, children: Value) -> Value {
-        let handled = [json!({ "kind": "Ask", "count": count })];
-        json!({ "name": name, "queue_depth": queue, "handled": handled, "children": children })
+        json!({
+            "name": name, "queue_depth": queue, "children": children, "state": "running",
+            "handled": [{ "kind": "Ask", "count": count, "seconds": 0 }], "incarnation": 1,
+            "restarts": 0, "queue_depth_max": 8, "critical": false, "failures": [], "callers": {},
+            "processes": [],
+        })
     }
 
-    fn actors(edge: u64) -> Vec<ActorTreeNode> {
+    fn actors(edge: u64) -> Vec<ActorTreeEntry> {
         let below = json!([actor("edge", 7, edge, json!([])), actor("ollama", 0, 0, json!([]))]);
         let all = json!([
             actor("identity", 3, 5, json!([])),

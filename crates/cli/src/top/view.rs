@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use bizra_api::federation::PeerListResponse;
-use bizra_api::health::Health;
+use bizra_api::actors::ActorTreeEntry;
+use bizra_api::ws::EventFrame;
 use bizra_terminal::printable;
 use jiff::Timestamp;
 use ratatui::Frame;
@@ -12,13 +12,10 @@ use ratatui::layout::{Constraint, Layout, Position, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Clear, Row, Sparkline, Table};
-use serde::Deserialize;
-use serde_json::Value;
 
 use crate::top::app::{Dashboard, DashboardTab, Dialog};
 use crate::top::chat::{ChatAnswerStatus, wrap_text};
 use crate::top::input::LineInput;
-use crate::top::tree::ActorTreeNode;
 use crate::{federation, show};
 
 const HELP: &str = "\
@@ -102,17 +99,15 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
 }
 
 fn draw_header(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
-    let status = match (&app.connection_error, app.health["status"].as_str()) {
+    let version = app.health.as_ref().map_or("", |it| &it.version);
+    let status = match (&app.connection_error, &app.health) {
         (Some(_), _) => "no answer".to_owned(),
-        (None, Some(status)) => printable::escape_line(status),
+        (None, Some(it)) => {
+            format!("{}, up {}", it.status, show::format_seconds(it.uptime_seconds))
+        }
         (None, None) => "connecting".to_owned(),
     };
-    let uptime = app.health["uptime_seconds"].as_f64().filter(|_| app.connection_error.is_none());
-    let uptime = uptime.map(|it| format!(", up {}", show::format_seconds(it))).unwrap_or_default();
-    let left = format!(
-        " bizra {}  {status}{uptime}",
-        show::format_json_for_terminal(&app.health["version"])
-    );
+    let left = printable::escape_line(&format!(" bizra {version}  {status}"));
     let right = format!("{} ", printable::escape_line(&app.url));
     let between = usize::from(area.width).saturating_sub(left.len() + right.len()).max(1);
     let line = format!("{left}{}{right}", " ".repeat(between));
@@ -158,18 +153,14 @@ fn draw_footer(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
 }
 
 fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
-    let health = &app.health;
-    let tone = match health["status"].as_str() {
-        Some("healthy") => StatusColor::Good,
-        Some("degraded") => StatusColor::Warn,
-        Some(_) => StatusColor::Bad,
-        None => StatusColor::Quiet,
+    let Some(health) = &app.health else { return };
+    let tone = match health.status.as_str() {
+        "healthy" => StatusColor::Good,
+        "degraded" => StatusColor::Warn,
+        _ => StatusColor::Bad,
     };
     // The status, then one line per reason.
-    let reasons = Health::deserialize(health).map_or_else(
-        |_| show::format_json_for_terminal(&health["status"]) + "\n",
-        |health| show::format_health(&health),
-    );
+    let reasons = show::format_health(health);
     let mut lines = Vec::new();
     for (at, reason) in reasons.lines().enumerate() {
         let (name, style) =
@@ -177,16 +168,10 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
         let reason = Span::styled(reason.trim().to_owned(), style);
         lines.push(Line::from(vec![Span::raw(format!("{name:<10}")), reason]));
     }
-    let (served, failed) = (&health["requests_served"], &health["requests_failed"]);
-    lines.push(Line::raw(format!(
-        "Requests  {} served, {:.1} per second",
-        show::format_json_for_terminal(served),
-        app.request_rate
-    )));
-    let failed_style =
-        if failed.as_u64() > Some(0) { status_style(app, StatusColor::Bad) } else { Style::new() };
-    let failed =
-        Span::styled(format!("{} failed", show::format_json_for_terminal(failed)), failed_style);
+    let (served, failed, rate) = (health.requests_served, health.requests_failed, app.request_rate);
+    lines.push(Line::raw(format!("Requests  {served} served, {rate:.1} per second")));
+    let failed_style = if failed > 0 { status_style(app, StatusColor::Bad) } else { Style::new() };
+    let failed = Span::styled(format!("{failed} failed"), failed_style);
     lines.push(Line::from(vec![Span::raw(" ".repeat(10)), failed]));
     let time = match app.latencies.front() {
         Some(Some(time)) => format!("{:.1} ms", as_millis_f64(*time)),
@@ -206,20 +191,14 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
         spark.absent_value_style(status_style(app, StatusColor::Bad)),
         bars.intersection(area),
     );
-    let mut rows = vec![["MODEL", "RUNS ON", "STATE", "NOTE"].map(str::to_owned).to_vec()];
-    for model in app.models["models"].as_array().into_iter().flatten() {
-        let state = match (&model["loaded"], &model["available"]) {
-            (Value::Bool(true), _) => "in memory",
-            (_, Value::Bool(true)) => "ready",
-            _ => "not available",
-        };
-        let text = |key: &str| show::format_json_for_terminal(&model[key]);
-        rows.push(vec![text("name"), text("backend"), state.to_owned(), text("note")]);
-    }
+    let models =
+        app.models.iter().map(|it| show::row![it.name, it.backend, show::model_state(it), it.note]);
+    let models = show::format_rows(&["MODEL", "RUNS ON", "STATE", "NOTE"], models);
     let header = ["BACKEND", "RUNNING", "WAITING", "FIRST TOKEN MS", "P95 MS", "LAST ERROR"];
-    let keys = ["name", "in_flight", "queued", "ttft_ms_p50", "ttft_ms_p95", "last_error"];
-    let backends = show::format_json_array_as_table(&app.backends["backends"], &header, &keys);
-    let text = format!("{}\n{backends}", show::format_table(&rows));
+    let backends = app.backends.iter().map(|it| {
+        show::row![it.name, it.in_flight, it.queued, it.ttft_ms_p50, it.ttft_ms_p95, it.last_error]
+    });
+    let text = format!("{models}\n{}", show::format_rows(&header, backends));
     frame.render_widget(bold_headers(&text), tables);
 }
 
@@ -244,7 +223,7 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
     let [list, below] =
         Layout::vertical([Constraint::Min(0), Constraint::Length(height)]).areas(area);
     let shown = rows.iter().map(|row| {
-        let ActorTreeNode { state, restarts, queue_depth, queue_depth_max, .. } = row.actor;
+        let ActorTreeEntry { state, restarts, queue_depth, queue_depth_max, .. } = row.actor;
         let tone = match state.as_str() {
             "running" => StatusColor::Good,
             "failed" | "stopped" => StatusColor::Bad,
@@ -298,7 +277,7 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
 }
 
 /// Formats an actor's details: current message, waiting callers, failures and message statistics.
-fn format_actor_details(actor: &ActorTreeNode) -> Text<'static> {
+fn format_actor_details(actor: &ActorTreeEntry) -> Text<'static> {
     let now = actor.handling.as_deref().map_or("nothing".to_owned(), printable::escape_line);
     let name = printable::escape_line(&actor.name);
     let title = format!("{name}: started {} times, now handles {now}", actor.incarnation);
@@ -381,11 +360,8 @@ fn visible_lines<'a>(mut lines: Vec<Line<'a>>, height: usize, from_end: &mut usi
 }
 
 fn draw_peer_table(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
-    let text = match PeerListResponse::deserialize(&app.machines) {
-        Ok(list) if !list.peers.is_empty() => bold_headers(&federation::format_peer_table(&list)),
-        Err(_) if !app.machines.is_null() => Text::raw(
-            "Cannot read the peer list; the versions of the node and of bizra may differ.",
-        ),
+    let text = match &app.machines {
+        Some(list) if !list.peers.is_empty() => bold_headers(&federation::format_peer_table(list)),
         _ => Text::raw("This node has no peers. `bizra invite` lets another machine join."),
     };
     frame.render_widget(text, area);
@@ -396,7 +372,7 @@ fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         return frame.render_widget("No events yet.", area);
     }
     let lines = app.events.iter().rev().map(|event| {
-        let tone = match event["data"]["what"].as_str() {
+        let tone = match event.data["what"].as_str() {
             Some("failed" | "refused" | "lost" | "bad_answer") => StatusColor::Bad,
             _ => return Line::raw(format_event(event)),
         };
@@ -407,8 +383,8 @@ fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
 }
 
 /// Formats an event as one line: time, topic, kind and remaining fields.
-fn format_event(event: &Value) -> String {
-    let data = event["data"].as_object();
+fn format_event(event: &EventFrame) -> String {
+    let data = event.data.as_object();
     let rest = data.into_iter().flatten().filter(|(key, value)| *key != "what" && !value.is_null());
     let rest: Vec<_> = rest
         .map(|(key, value)| match key.as_str() {
@@ -422,11 +398,8 @@ fn format_event(event: &Value) -> String {
             }
         })
         .collect();
-    let at = format_time(event["at"].as_i64().unwrap_or_default());
-    let (topic, what) = (
-        show::format_json_for_terminal(&event["topic"]),
-        show::format_json_for_terminal(&event["data"]["what"]),
-    );
+    let (at, topic) = (format_time(event.at), printable::escape_line(&event.topic));
+    let what = show::format_json_for_terminal(&event.data["what"]);
     format!("{at} {topic:<10} {}: {}", what.replace('_', " "), rest.join(", "))
 }
 
@@ -480,8 +453,8 @@ fn draw_input(frame: &mut Frame<'_>, area: Rect, label: &str, input: &LineInput,
 }
 
 /// Formats Unix milliseconds as `HH:MM:SS` in UTC.
-fn format_time(at_ms: i64) -> String {
-    let at = Timestamp::from_millisecond(at_ms).unwrap_or_default();
+fn format_time(at_ms: u64) -> String {
+    let at = Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default();
     at.strftime("%H:%M:%S").to_string()
 }
 
@@ -495,10 +468,10 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
     use ratatui::crossterm::event::{Event, KeyCode, KeyModifiers};
-    use serde_json::json;
+    use serde_json::{Value, from_value, json};
 
     use super::*;
-    use crate::top::feed::{NodeUpdate, PolledApiResource};
+    use crate::top::feed::{NodeUpdate, PolledResponse};
 
     /// Model name with a clear-screen escape sequence and a bidi override.
     const MODEL: &str = "smol\u{1b}[2J\u{202e}";
@@ -511,7 +484,7 @@ mod tests {
                 "queue_depth": 3, "queue_depth_max": 256, "critical": name == "identity",
                 "handled": [{ "kind": "Sign", "count": 4, "seconds": 0.002 }],
                 "failures": [{ "class": "panic", "reason": "a\nb", "at_ms": 1_767_225_600_123_i64 }],
-                "children": children,
+                "children": children, "callers": {}, "processes": [],
             })
         };
         let below = json!([actor("edge", "restarting", json!([]))]);
@@ -522,25 +495,31 @@ mod tests {
             "requests_failed": 2, "inference_ready": true, "reason": "the disk is nearly full",
             "actors": { "edge": "restarting", "identity": "running" },
         });
-        let model = json!({ "name": MODEL, "backend": "edge", "available": true, "loaded": true });
-        let backend = json!({ "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5 });
+        let model = json!({
+            "name": MODEL, "backend": "edge", "available": true, "loaded": true, "tier": "Edge",
+            "calls_tools": false, "reads_images": false, "decides": false, "capabilities": [], "last_seen": 0,
+        });
+        let backend = json!({
+            "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5, "kind": "edge",
+            "tier": "Edge", "breaker": "closed", "parallel": 1,
+        });
         let machine = json!({
             "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL], "role": "admin",
             "node_id": "", "address": "", "blocked": false, "relayed": false, "last_seen": 0,
             "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
         });
-        let event = json!({ "topic": "actors", "at": 1_767_225_600_123_i64,
+        let event = json!({ "topic": "actors", "seq": 1, "at": 1_767_225_600_123_i64,
             "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });
         app.apply_node_update(NodeUpdate::Connected("http://127.0.0.1:3001".to_owned()));
-        app.apply_node_update(NodeUpdate::Event(event));
-        for (subject, answer) in [
-            (PolledApiResource::Health, health),
-            (PolledApiResource::Actors, json!({ "actors": actors })),
-            (PolledApiResource::Models, json!({ "models": [model] })),
-            (PolledApiResource::Backends, json!({ "backends": [backend] })),
-            (PolledApiResource::Machines, json!({ "peers": [machine] })),
+        app.apply_node_update(NodeUpdate::Event(from_value(event).unwrap()));
+        for response in [
+            PolledResponse::Health(from_value(health).unwrap()),
+            PolledResponse::Actors(from_value(json!({ "actors": actors })).unwrap()),
+            PolledResponse::Models(from_value(json!({ "models": [model] })).unwrap()),
+            PolledResponse::Backends(from_value(json!({ "backends": [backend] })).unwrap()),
+            PolledResponse::Machines(from_value(json!({ "peers": [machine] })).unwrap()),
         ] {
-            app.apply_node_update(NodeUpdate::Polled(subject, answer, Duration::from_micros(2100)));
+            app.apply_node_update(NodeUpdate::Polled(Ok(response), Duration::from_micros(2100)));
         }
         app.chat.submit(format!("What is {MODEL}?"), "auto");
         app

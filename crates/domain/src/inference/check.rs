@@ -191,6 +191,16 @@ impl ModelCheckEvidence {
 
     /// Decides whether the claimed model generated the answer, from the evidence of this one answer alone.
     pub fn verdict(&self) -> ModelCheckVerdict {
+        self.verdict_given_template(true)
+    }
+
+    /// Like [`verdict`](Self::verdict). Unless the writer `may_have_own_template`, another count of prompt tokens is no
+    /// excuse for an answer that does not fit.
+    pub fn verdict_given_template(&self, may_have_own_template: bool) -> ModelCheckVerdict {
+        // Another chat template does not make a fifth of the tokens impossible.
+        let is_excused = may_have_own_template
+            && !self.has_same_prompt
+            && self.impossible_tokens <= (self.tokens / 5).max(4);
         let is_refuted = self.weight() >= REFUSAL_LOG_RATIO;
         match self {
             Self { has_ambiguous_tokens: true, .. } if is_refuted => {
@@ -198,7 +208,7 @@ impl ModelCheckEvidence {
                     "the answer does not fit, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
                 )
             }
-            _ if is_refuted && self.has_same_prompt => ModelCheckVerdict::Refused,
+            _ if is_refuted && !is_excused => ModelCheckVerdict::Refused,
             _ if is_refuted => ModelCheckVerdict::CannotCheck(
                 "the answer does not fit, but this engine renders the prompt differently than the writer did",
             ),
