@@ -39,6 +39,8 @@ pub struct SetPreferenceRequest {
     /// Name of a custom preference: at most three words of `a-z` and `0-9`, joined by `_`.
     pub key: Option<String>,
     /// New value, as for an observation; null clears the preference.
+    // With `deserialize_with`, a missing field is an error rather than a deletion.
+    #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required)]
     pub value: Option<String>,
 }
