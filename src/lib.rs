@@ -109,6 +109,7 @@ pub mod http {
     mod bundle;
     mod chain;
     mod constitution;
+    mod conversations;
     mod decisions;
     mod docs;
     mod documents;

@@ -237,7 +237,7 @@ async fn start_actors<T>(
     let supervisor = RootSupervisor::create_addr(&metrics);
 
     let store_actor = store::StoreActor { store: Arc::clone(&store) };
-    let (store_child, _) = plan.actor_spec(store::NAME, move || store_actor.clone());
+    let (store_child, store_addr) = plan.actor_spec(store::NAME, move || store_actor.clone());
     let (identity_child, identity) = plan.actor_spec(identity::NAME, move || {
         identity::IdentityActor { keystore: Arc::clone(&keystore) }
     });
@@ -437,6 +437,7 @@ async fn start_actors<T>(
 
     let handles = ActorHandles {
         supervisor: supervisor.clone(),
+        store: store_addr,
         identity,
         gate_chain,
         envelope,

@@ -155,7 +155,10 @@ pub(super) async fn buffer_json_body(
     }
     let body = std::mem::take(request.body_mut());
     let path = request.uri().path();
-    let has_prompt = shape != ErrorFormat::Native || path.ends_with("/bundle") || path == DOCUMENTS;
+    let has_prompt = shape != ErrorFormat::Native
+        || path.ends_with("/bundle")
+        || path == DOCUMENTS
+        || path.starts_with("/api/v1/conversations/");
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);

@@ -36,7 +36,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Exports an answer as a bundle.
 ///
 /// A bundle has the question, the answer, its envelope, and the transparency log's proof with any cosignatures. The
-/// node stores no prompts, so the question is read from the request that you send again.
+/// envelope log has no prompts, so the question is read from the request that you send again.
 #[utoipa::path(
     post,
     path = "/api/v1/pci/envelope/{id}/bundle",

@@ -353,8 +353,9 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
 
 /// Erases the stored content of signed envelopes.
 ///
-/// Afterwards no file of the store contains their text. Their hashes remain, so the transparency log and the copies
-/// that clients hold stay valid. The store is rewritten, which needs as much free space as it has data.
+/// Afterwards no file of the store contains their text: answers are also removed from saved conversations, and `key`
+/// and `all` delete whole conversations. The hashes remain, so the transparency log and the copies that clients hold
+/// stay valid. The store is rewritten, which needs as much free space as it has data.
 #[utoipa::path(
     post,
     path = "/api/v1/pci/envelopes/erase",

@@ -260,7 +260,7 @@ impl From<ApiKeyDenial> for ApiError {
     fn from(denial: ApiKeyDenial) -> Self {
         let (code, text) = (denial.code(), denial.to_string());
         match denial {
-            ApiKeyDenial::Key | ApiKeyDenial::Suspended => {
+            ApiKeyDenial::Key | ApiKeyDenial::Expired | ApiKeyDenial::Suspended => {
                 Self::new(StatusCode::UNAUTHORIZED, code, text)
             }
             ApiKeyDenial::Model(_) => Self::forbidden(code, text).with_details("$.model"),

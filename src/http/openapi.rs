@@ -54,6 +54,7 @@ const TAGS: &[(&str, &str)] = &[
     ("node", "Health, status and capabilities of the node."),
     ("actors", "Supervision tree and fault injection."),
     ("constitution", "The policy that the gates enforce."),
+    ("conversations", "Saved conversations of the web UI."),
     ("federation", "Federation peers and proposals."),
     ("identity", "Keys and signatures."),
     ("inference", "Text generation."),

@@ -302,6 +302,7 @@ mod tests {
         AppState::new(AppStateArgs {
             handles: ActorHandles {
                 supervisor: nobody(&metrics),
+                store: nobody(&metrics),
                 identity: nobody(&metrics),
                 gate_chain: nobody(&metrics),
                 envelope: nobody(&metrics),

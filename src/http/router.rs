@@ -30,10 +30,10 @@ pub use crate::http::rate::RateLimitClass;
 use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, decisions, docs,
-    envelope, envelope_search, federation, findings, gates, health, identity, inference, infill,
-    ledger, mcp, memory, metrics, models, ollama, openai, patterns, preferences, rerank, status,
-    tlog, token, ui, ws,
+    actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, conversations,
+    decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
+    inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns, preferences,
+    rerank, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -130,6 +130,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         ollama::routes(),
         models::routes(),
         preferences::routes(),
+        conversations::routes(),
         agents::routes(),
         mcp::routes(),
         patterns::routes(),

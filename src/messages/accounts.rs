@@ -76,7 +76,7 @@ impl ClientAccounts {
     /// Returns the client that this API key secret belongs to.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::Key`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.budgets().authenticate(secret, clock::now_ms())
     }

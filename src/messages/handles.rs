@@ -16,6 +16,7 @@ use crate::messages::ledger::LedgerMsg;
 use crate::messages::models::ModelsMsg;
 use crate::messages::pattern_memory::PatternMemoryMsg;
 use crate::messages::preferences::PreferencesMsg;
+use crate::messages::store::StoreMsg;
 use crate::messages::supervisor::SupervisorMsg;
 
 /// The addresses of all actors; cheap to clone.
@@ -23,6 +24,8 @@ use crate::messages::supervisor::SupervisorMsg;
 pub struct ActorHandles {
     /// The root supervisor.
     pub supervisor: Addr<SupervisorMsg>,
+    /// Store actor, which serves the saved conversations.
+    pub store: Addr<StoreMsg>,
     /// Identity actor, which holds the node's secret keys and signs with them.
     pub identity: Addr<IdentityMsg>,
     /// Gate-chain actor, which checks content against the constitution (the gate policy).

@@ -1,21 +1,24 @@
-//! The store actor takes no requests: writes go to the queue of [`bizra_store::Store`].
+//! Requests to the store actor. Other actors write directly to the store's queue; the HTTP layer, which has no access
+//! to the store, sends these.
 
-use crate::messages::addr::ActorMessage;
+use std::sync::Arc;
 
-/// Uninhabited message type of the store (database) actor, which accepts no requests.
-#[derive(Debug)]
-pub enum StoreMsg {}
+use bizra_api::conversations::SavedConversation;
+use bizra_domain::conversation::{ConversationError, ConversationSummary};
 
-impl ActorMessage for StoreMsg {
-    fn kind(&self) -> &'static str {
-        match *self {}
-    }
+use crate::messages::requests::requests;
 
-    fn is_idempotent(&self) -> bool {
-        match *self {}
-    }
-
-    fn is_abandoned(&self) -> bool {
-        match *self {}
+requests! {
+    /// Requests for saved conversations. `owners` comes from
+    /// [`bizra_domain::ledger::ApiKeyRegistry::conversation_owners`]. Changes are persisted before the reply.
+    StoreMsg {
+        /// Lists the conversations that contain every word of `search`, most recently saved first.
+        list_conversations => ListConversations { owners: Vec<String>, search: String } -> Result<Vec<ConversationSummary>, ConversationError>;
+        /// Returns the latest revision of a conversation.
+        read_conversation => ReadConversation { owners: Vec<String>, id: String } -> Result<SavedConversation, ConversationError>;
+        /// Creates a conversation, or replaces its latest revision.
+        save_conversation => SaveConversation { owners: Vec<String>, id: String, conversation: Arc<SavedConversation> } -> Result<ConversationSummary, ConversationError>, once;
+        /// Deletes a conversation.
+        delete_conversation => DeleteConversation { owners: Vec<String>, id: String } -> Result<ConversationSummary, ConversationError>, once;
     }
 }

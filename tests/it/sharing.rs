@@ -23,6 +23,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use crate::ledger::key;
 use crate::live::{self, Client, SECOND};
 
+mod conversations;
 mod data;
 mod matrix;
 mod memory;

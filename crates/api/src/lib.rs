@@ -23,6 +23,7 @@ pub mod agents;
 pub mod backends;
 pub mod chain;
 pub mod constitution;
+pub mod conversations;
 pub mod envelope;
 pub mod error;
 pub mod events;

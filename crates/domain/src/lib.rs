@@ -22,6 +22,7 @@
 
 pub mod chain;
 pub mod consensus;
+pub mod conversation;
 pub mod embedding;
 pub mod engine_build;
 pub mod envelope_search;

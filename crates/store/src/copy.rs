@@ -15,7 +15,7 @@ use redb::{
 use super::about::InodeAndBirthTime;
 use super::anchor::DurableEnvelopeCount;
 use super::{
-    CACHE_BYTES, FILE, Store, StoreError, StoreIoBackend, about, federation, log,
+    CACHE_BYTES, FILE, Store, StoreError, StoreIoBackend, about, conversations, federation, log,
     missing_table_as_none, patterns, preferences, proposals, replay, reputations, rows, tree, wal,
 };
 
@@ -146,6 +146,7 @@ fn copy_tables(
         proposals::copy_proposal_tables,
         patterns::copy_pattern_tables,
         preferences::copy_preference_table,
+        conversations::copy_conversation_tables,
         federation::copy_federation_table,
         rows::copy_row_tables,
     ];

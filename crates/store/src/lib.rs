@@ -1,5 +1,5 @@
 //! Embedded store on redb: the log of this node's envelopes with its proofs, the replay window, sender reputations,
-//! proposals and decisions, patterns, preferences, and federation membership.
+//! proposals and decisions, patterns, preferences, saved conversations, and federation membership.
 //!
 //! A single writer thread does group commit: up to 256 queued operations share one transaction and its fsync, and a
 //! lone operation is written without delay. Writes are acknowledged only once durable, either in a transaction or, for
@@ -8,8 +8,8 @@
 //! transaction; whether a later one reached the disk is unknown. Writes also stop if another program moves, removes or
 //! modifies the file.
 //!
-//! Below a minimum of free disk space, envelopes, proposals, patterns and preference observations are rejected. Nonces
-//! are still written, since their number is bounded.
+//! Below a minimum of free disk space, envelopes, proposals, patterns, conversations and preference observations are
+//! rejected. Nonces are still written, since their number is bounded.
 //!
 //! # Example
 //!
@@ -72,6 +72,7 @@ pub mod address_file;
 mod anchor;
 pub mod audit;
 mod chain;
+mod conversations;
 mod copy;
 mod federation;
 pub mod keystore;

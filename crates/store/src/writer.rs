@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use bizra_domain::conversation::{ConversationError, ConversationSummary};
 use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_domain::ledger::{LedgerEntry, PrivateAnswerMetadata};
 use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
@@ -26,6 +27,7 @@ use tracing::{error, info, warn};
 
 use super::about::MetadataTable;
 use super::anchor::{self, DurableEnvelopeCount};
+use super::conversations::{ConversationTables, ConversationWrite};
 use super::log::EnvelopeLogTables;
 use super::patterns::{PatternRepairCounts, PatternTables, PatternWriteBatch, PatternWriteOutcome};
 use super::preferences::{PreferenceTable, PreferenceWriteOutcome, QueuedPreferenceChoice};
@@ -87,6 +89,7 @@ pub(super) enum WriteOp {
     AcceptCopy,
     PruneLog,
     Federation(Vec<u8>),
+    Conversation(Box<ConversationWrite>),
     Rows(KeyValueWriteBatch),
     Flush,
     /// Applies the write-ahead log to the tables, and replies on a blocking channel, for a reader that cannot await.
@@ -104,6 +107,7 @@ pub(super) enum WriteOpResult {
     Patterns(PatternWriteOutcome),
     Repaired(PatternRepairCounts),
     FederationSaved,
+    Conversation(Result<ConversationSummary, ConversationError>),
     Flushed,
 }
 
@@ -323,6 +327,7 @@ impl StoreWriter {
                     | WriteOp::SaveProposal { .. }
                     | WriteOp::ObservePreference(_) => true,
                     WriteOp::Patterns(batch) => batch.adds_patterns,
+                    WriteOp::Conversation(change) => change.revision.is_some(),
                     _ => false,
                 };
                 let (refused, rest): (Vec<_>, _) = batch.into_iter().partition(is_growth);
@@ -600,6 +605,7 @@ fn op_size_bytes(op: &WriteOp) -> usize {
         WriteOp::ObservePreference(_) => PROFILE_BYTES,
         WriteOp::Patterns(batch) => batch.bytes,
         WriteOp::Federation(state) => state.len(),
+        WriteOp::Conversation(change) => change.revision.as_ref().map_or(0, |it| it.1.len()),
         WriteOp::Rows(batch) => batch.size_bytes(),
         WriteOp::RecordNonce { .. }
         | WriteOp::Charge(_)
@@ -654,10 +660,14 @@ fn run_transaction<'a>(
                     );
                     WriteOpResult::Appended(appended)
                 }
-                WriteOp::Erase(erasure) => WriteOpResult::Erased(
-                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?
-                        .erase(erasure)?,
-                ),
+                WriteOp::Erase(erasure) => {
+                    ConversationTables::open(&write)?.erase(erasure)?;
+                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
+                    WriteOpResult::Erased(log.erase(erasure)?)
+                }
+                WriteOp::Conversation(change) => {
+                    WriteOpResult::Conversation(ConversationTables::open(&write)?.write(change)?)
+                }
                 WriteOp::RecordNonce { nonce, content_hash, expires_ms, closed_until_ms } => {
                     closed = closed.max(Some(*closed_until_ms));
                     let window =

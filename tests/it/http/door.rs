@@ -96,6 +96,7 @@ fn scribe() -> Addr<AuditMsg> {
 pub(crate) fn handles(metrics: &Metrics) -> ActorHandles {
     ActorHandles {
         supervisor: unserved_addr("supervisor", metrics),
+        store: unserved_addr("store", metrics),
         identity: unserved_addr("identity", metrics),
         gate_chain: unserved_addr("gate-chain", metrics),
         envelope: unserved_addr("envelope", metrics),

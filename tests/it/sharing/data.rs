@@ -10,7 +10,7 @@ use super::*;
 use crate::live::Process;
 
 /// Returns whether any file under `dir` contains these bytes.
-fn is_in_files(dir: &Path, bytes: &[u8]) -> bool {
+pub(super) fn is_in_files(dir: &Path, bytes: &[u8]) -> bool {
     fs::read_dir(dir).unwrap().map(|it| it.unwrap().path()).any(|path| match fs::read(&path) {
         Ok(file) => file.windows(bytes.len()).any(|it| it == bytes),
         Err(_) => path.is_dir() && is_in_files(&path, bytes),

@@ -24,6 +24,8 @@ const CALLERS: [Caller; 6] =
 
 /// Paths below `/api/v1` that a key may use. A new operation is closed to keys until it is listed here.
 const FOR_KEYS: &[&str] = &[
+    "/conversations",
+    "/conversations/{id}",
     "/inference/generate",
     "/inference/models",
     "/inference/tier",

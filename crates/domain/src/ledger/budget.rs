@@ -10,8 +10,8 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::format_timestamp;
 
 use super::{
-    ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER, StoredApiKey,
-    client_storage_id, member_account_name, utc_days_since_epoch,
+    ANONYMOUS, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER,
+    StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
 };
 use crate::pattern::document::MemoryAccount;
 use crate::rate::ClientIdentity;
@@ -55,9 +55,12 @@ impl TokenReservation {
 /// Reason for denying a request made with an API key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiKeyDenial {
-    /// The key is unknown, revoked or expired.
-    #[error("this API key is unknown, revoked or expired; ask the owner of the node for another")]
+    /// The key is unknown or revoked. The node keeps no revoked keys, so it cannot tell which.
+    #[error("this API key is unknown or revoked; ask the owner of the node for another")]
     Key,
+    /// The key's expiry time has passed.
+    #[error("this API key has expired; ask the owner of the node to extend it")]
+    Expired,
     /// The API key was restored from a backup, and the node's owner has not yet confirmed that it is still valid.
     #[error(
         "this API key is suspended because the node was restored from a backup; the node's owner can run: bizra keys confirm"
@@ -92,7 +95,7 @@ impl ApiKeyDenial {
     /// Machine-readable error code, the same in every API.
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Key => "UNAUTHORIZED",
+            Self::Key | Self::Expired => "UNAUTHORIZED",
             Self::Suspended => "KEY_SUSPENDED",
             Self::Model(_) => "MODEL_NOT_ALLOWED",
             Self::Rate(_) => "KEY_RATE_LIMITED",
@@ -208,13 +211,13 @@ impl ApiKeyRegistry {
     /// Authenticates a client by its key secret.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::Key`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
         let client = client_id_from_key_digest(&domain_separated_digest(secret));
-        let key = self
-            .key_for_client(client)
-            .filter(|key| !key.terms.is_expired(now_ms))
-            .ok_or(ApiKeyDenial::Key)?;
+        let key = self.key_for_client(client).ok_or(ApiKeyDenial::Key)?;
+        if key.terms.is_expired(now_ms) {
+            return Err(ApiKeyDenial::Expired);
+        }
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
     }
 
@@ -247,6 +250,16 @@ impl ApiKeyRegistry {
         let id_of =
             |key: &StoredApiKey| client_storage_id(client_id_from_key_digest(&key.digest), account);
         self.keys.get(account).is_none_or(|key| id_of(key) != id)
+    }
+
+    /// Returns the [storage ids](client_storage_id) whose saved conversations `client` may use, its own first. Callers
+    /// without a key share theirs as they share envelopes, but not even the token opens those of an API key.
+    pub fn conversation_owners(&self, client: ClientIdentity) -> Vec<String> {
+        let own = self.account_of(client).map(|account| client_storage_id(client, &account));
+        let shared = [OWNER, ANONYMOUS]
+            .into_iter()
+            .filter(|id| own.as_deref() != Some(*id) && self.may_read_envelope(client, Some(id)));
+        own.clone().into_iter().chain(shared.map(str::to_owned)).collect()
     }
 
     /// Tokens that an account has spent today and has currently reserved, in that order.
@@ -319,7 +332,7 @@ fn enforce_api_key_limits(
     now_ms: i64,
 ) -> Result<(), ApiKeyDenial> {
     match &reservation.model {
-        _ if limits.is_expired(now_ms) => return Err(ApiKeyDenial::Key),
+        _ if limits.is_expired(now_ms) => return Err(ApiKeyDenial::Expired),
         Some(model) if limits.allowed_models().is_some_and(|all| !all.contains(model)) => {
             return Err(ApiKeyDenial::Model(limits.models.clone()));
         }

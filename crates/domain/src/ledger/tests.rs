@@ -101,7 +101,7 @@ fn a_key_ends_at_its_time_and_with_its_revocation_also_for_who_was_let_in() {
         ..ApiKeyLimits::default()
     };
     let (mut budgets, client) = with(terms.clone());
-    assert_eq!(budgets.reserve(client, SMALL, NOON_MS + 1), Err(ApiKeyDenial::Key));
+    assert_eq!(budgets.reserve(client, SMALL, NOON_MS + 1), Err(ApiKeyDenial::Expired));
     budgets.remove(&key("a", terms));
     budgets.insert(StoredApiKey { digest: [1; 32].into(), ..key("a", ApiKeyLimits::default()) });
     assert_eq!(budgets.reserve(client, SMALL, NOON_MS), Err(ApiKeyDenial::Key));

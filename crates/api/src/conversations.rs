@@ -1,0 +1,23 @@
+//! Saved conversations of the web UI: `/api/v1/conversations`.
+
+pub use bizra_domain::conversation::{ConversationContent, ConversationSummary, SavedMessage};
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The saved conversations of the calling account.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "conversations": [] })))]
+pub struct ConversationList {
+    /// Conversations, most recently saved first.
+    pub conversations: Vec<ConversationSummary>,
+}
+
+/// One revision of a conversation.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct SavedConversation {
+    /// Stored revision. In a request, the revision to replace: 0 creates the conversation.
+    #[schema(maximum = 4_294_967_295_u32)]
+    pub revision: u32,
+    /// Title, messages and client state.
+    pub content: ConversationContent,
+}

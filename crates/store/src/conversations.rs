@@ -1,0 +1,275 @@
+//! Saved conversations, keyed by owner (see [`bizra_domain::ledger::client_storage_id`]) and id. Summaries have their
+//! own table, so that a list reads no messages.
+
+use std::collections::HashSet;
+
+use bizra_domain::conversation::{ConversationContent, ConversationError, ConversationSummary};
+use bizra_domain::ledger::account_from_client_storage_id;
+use bizra_proof::envelope::log::EnvelopesToErase;
+use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
+use serde::Serialize;
+
+use super::copy::TableCopier;
+use super::rows::parse_json_row;
+use super::writer::{WriteOp, WriteOpResult};
+use super::{Store, StoreError, missing_table_as_none};
+
+type OwnerAndId = (&'static str, &'static str);
+type JsonBytes = &'static [u8];
+
+const SUMMARIES: TableDefinition<'_, OwnerAndId, JsonBytes> =
+    TableDefinition::new("conversation_summaries");
+const CONTENTS: TableDefinition<'_, OwnerAndId, JsonBytes> =
+    TableDefinition::new("conversation_contents");
+
+/// Change of one conversation, queued for the writer thread.
+#[derive(Debug)]
+pub(super) struct ConversationWrite {
+    owners: Vec<String>,
+    id: String,
+    /// New summary and content; `None` deletes the conversation.
+    pub(super) revision: Option<(ConversationSummary, Vec<u8>)>,
+}
+
+impl From<StoreError> for ConversationError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::DiskFull { .. } => Self::DiskFull(error.to_string()),
+            _ => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+/// In these methods, `owners` are the storage ids whose conversations the caller may use. A new conversation belongs to
+/// the first.
+impl Store {
+    /// Lists the conversations that match `search` (all if it is blank), most recently saved first. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`ConversationError::Disabled`] or [`ConversationError::Unavailable`].
+    pub fn list_conversations(
+        &self,
+        owners: &[String],
+        search: &str,
+    ) -> Result<Vec<ConversationSummary>, ConversationError> {
+        self.check_conversations_enabled()?;
+        Ok(self.read(|read| {
+            let mut found = Vec::new();
+            let Some(table) = missing_table_as_none(read.open_table(SUMMARIES))? else {
+                return Ok(found);
+            };
+            for owner in owners {
+                for summary in read_summaries(&table, owner)? {
+                    if search.trim().is_empty()
+                        || read_content(read, owner, &summary.id)?.matches(search)
+                    {
+                        found.push(summary);
+                    }
+                }
+            }
+            found.sort_by_key(|it| std::cmp::Reverse(it.updated_ms));
+            Ok(found)
+        })?)
+    }
+
+    /// Returns the revision and content of a conversation. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`ConversationError::NotFound`] or [`ConversationError::Unavailable`].
+    pub fn read_conversation(
+        &self,
+        owners: &[String],
+        id: &str,
+    ) -> Result<(u32, ConversationContent), ConversationError> {
+        let found = self.read(|read| {
+            let Some(table) = missing_table_as_none(read.open_table(SUMMARIES))? else {
+                return Ok(None);
+            };
+            let Some((owner, summary)) = find_summary(&table, owners, id)? else { return Ok(None) };
+            Ok(Some((summary.revision, read_content(read, owner, id)?)))
+        });
+        found?.ok_or(ConversationError::NotFound)
+    }
+
+    /// Replaces revision `replaced` of a conversation, or creates it if that is 0. Returns once the write is durable.
+    ///
+    /// # Errors
+    /// [`ConversationError`]; nothing changes.
+    pub async fn save_conversation(
+        &self,
+        owners: Vec<String>,
+        id: String,
+        replaced: u32,
+        content: &ConversationContent,
+        now_ms: i64,
+    ) -> Result<ConversationSummary, ConversationError> {
+        self.check_conversations_enabled()?;
+        let json = to_json(content);
+        let summary = ConversationSummary {
+            id: id.clone(),
+            title: content.title.clone(),
+            revision: replaced.checked_add(1).ok_or(ConversationError::Conflict)?,
+            updated_ms: now_ms,
+            size_bytes: json.len(),
+        };
+        self.write_conversation(ConversationWrite { owners, id, revision: Some((summary, json)) })
+            .await
+    }
+
+    /// Deletes a conversation and returns its last summary, once the write is durable.
+    ///
+    /// # Errors
+    /// [`ConversationError::NotFound`] or [`ConversationError::Unavailable`].
+    pub async fn delete_conversation(
+        &self,
+        owners: Vec<String>,
+        id: String,
+    ) -> Result<ConversationSummary, ConversationError> {
+        self.write_conversation(ConversationWrite { owners, id, revision: None }).await
+    }
+
+    async fn write_conversation(
+        &self,
+        change: ConversationWrite,
+    ) -> Result<ConversationSummary, ConversationError> {
+        match self.submit_write_and_wait(WriteOp::Conversation(Box::new(change))).await? {
+            WriteOpResult::Conversation(outcome) => outcome,
+            _ => Err(StoreError::Closed.into()),
+        }
+    }
+
+    fn check_conversations_enabled(&self) -> Result<(), ConversationError> {
+        if self.stores_envelope_bodies() { Ok(()) } else { Err(ConversationError::Disabled) }
+    }
+}
+
+fn to_json(value: &impl Serialize) -> Vec<u8> {
+    // Cannot fail: all maps have string keys.
+    serde_json::to_vec(value).unwrap_or_default()
+}
+
+fn read_summaries(
+    table: &impl ReadableTable<OwnerAndId, JsonBytes>,
+    owner: &str,
+) -> Result<Vec<ConversationSummary>, redb::Error> {
+    let rows = table.range((owner, "")..(owner, "\u{10ffff}"))?;
+    rows.map(|row| parse_json_row(owner, row?.1.value())).collect()
+}
+
+fn find_summary<'o>(
+    table: &impl ReadableTable<OwnerAndId, JsonBytes>,
+    owners: &'o [String],
+    id: &str,
+) -> Result<Option<(&'o String, ConversationSummary)>, redb::Error> {
+    for owner in owners {
+        if let Some(json) = table.get((owner.as_str(), id))? {
+            return Ok(Some((owner, parse_json_row(id, json.value())?)));
+        }
+    }
+    Ok(None)
+}
+
+fn read_content(
+    read: &ReadTransaction,
+    owner: &str,
+    id: &str,
+) -> Result<ConversationContent, redb::Error> {
+    let json = read.open_table(CONTENTS)?.get((owner, id))?;
+    parse_json_row(id, json.as_ref().map_or(&[], |it| it.value()))
+}
+
+/// Conversation tables, open for writing.
+pub(super) struct ConversationTables<'t> {
+    summaries: Table<'t, OwnerAndId, JsonBytes>,
+    contents: Table<'t, OwnerAndId, JsonBytes>,
+}
+
+impl<'t> ConversationTables<'t> {
+    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self { summaries: write.open_table(SUMMARIES)?, contents: write.open_table(CONTENTS)? })
+    }
+
+    pub(super) fn write(
+        &mut self,
+        ConversationWrite { owners, id, revision }: &ConversationWrite,
+    ) -> Result<Result<ConversationSummary, ConversationError>, redb::Error> {
+        let stored = find_summary(&self.summaries, owners, id)?;
+        let Some(owner) = stored.as_ref().map(|it| it.0).or(owners.first()) else {
+            return Ok(Err(ConversationError::NotFound));
+        };
+        let Some((summary, json)) = revision else {
+            self.remove(owner, id)?;
+            return Ok(stored.map(|it| it.1).ok_or(ConversationError::NotFound));
+        };
+        if let Err(error) = summary.check_save(&read_summaries(&self.summaries, owner)?) {
+            return Ok(Err(error));
+        }
+        self.insert(owner, summary, json)?;
+        Ok(Ok(summary.clone()))
+    }
+
+    /// Removes the copies of erased answers: single answers by id, otherwise whole conversations.
+    pub(super) fn erase(&mut self, erasure: &EnvelopesToErase) -> Result<(), redb::Error> {
+        let mut rows = Vec::new();
+        for row in self.summaries.iter()? {
+            let (key, json) = row?;
+            let (owner, id) = key.value();
+            rows.push((owner.to_owned(), parse_json_row::<ConversationSummary>(id, json.value())?));
+        }
+        match erasure {
+            EnvelopesToErase::Ids(ids) => {
+                let ids: HashSet<String> = ids.iter().map(ToString::to_string).collect();
+                rows.into_iter().try_for_each(|(owner, it)| self.erase_answers(&owner, it, &ids))
+            }
+            EnvelopesToErase::Owner(account) => rows
+                .iter()
+                .filter(|(owner, _)| account_from_client_storage_id(owner) == account)
+                .try_for_each(|(owner, it)| self.remove(owner, &it.id)),
+            EnvelopesToErase::All => {
+                rows.iter().try_for_each(|(owner, it)| self.remove(owner, &it.id))
+            }
+        }
+    }
+
+    fn erase_answers(
+        &mut self,
+        owner: &str,
+        summary: ConversationSummary,
+        ids: &HashSet<String>,
+    ) -> Result<(), redb::Error> {
+        let mut content: ConversationContent =
+            match self.contents.get((owner, summary.id.as_str()))? {
+                Some(json) => parse_json_row(&summary.id, json.value())?,
+                None => return Ok(()),
+            };
+        if !content.erase_answers(|id| ids.contains(id)) {
+            return Ok(());
+        }
+        // A new revision, so that a browser with the old one cannot write the answer back in place.
+        let (json, revision) = (to_json(&content), summary.revision.saturating_add(1));
+        let summary = ConversationSummary { revision, size_bytes: json.len(), ..summary };
+        self.insert(owner, &summary, &json)
+    }
+
+    fn insert(
+        &mut self,
+        owner: &str,
+        summary: &ConversationSummary,
+        json: &[u8],
+    ) -> Result<(), redb::Error> {
+        self.summaries.insert((owner, summary.id.as_str()), to_json(summary).as_slice())?;
+        self.contents.insert((owner, summary.id.as_str()), json)?;
+        Ok(())
+    }
+
+    fn remove(&mut self, owner: &str, id: &str) -> Result<(), redb::Error> {
+        self.summaries.remove((owner, id))?;
+        self.contents.remove((owner, id))?;
+        Ok(())
+    }
+}
+
+pub(super) fn copy_conversation_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
+    tables.copy(SUMMARIES)?;
+    tables.copy(CONTENTS)
+}
