@@ -1,6 +1,7 @@
 //! Web UI at `GET /`. It uses the same API as every other client.
 //!
-//! Its files are embedded in the binary and served unchanged, without a build step.
+//! Its files are embedded in the binary and served unchanged, without a build step. `tools/ui/vendor.sh`
+//! copies the libraries for Markdown from Debian's packages.
 
 use axum::extract::Path;
 use axum::extract::rejection::PathRejection;
@@ -36,31 +37,47 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "account.js"
     "actors.js"
     "app.js"
+    "chat-settings.js"
+    "chat.css"
+    "composer.js"
     "controls.js"
+    "conversation.js"
+    "direction.js"
     "envelopes.js"
     "findings.js"
+    "generation.js"
     "health.js"
     "icon.svg"
+    "icons.js"
+    "katex.js"
     "keys.js"
+    "licences.txt"
     "machines.js"
     "manage.css"
+    "markdown-worker.js"
+    "markdown.js"
+    "marked.js"
     "memory.js"
+    "message.js"
     "models.js"
     "node.js"
     "preact.js"
+    "prism.js"
     "proof.js"
+    "purify.js"
+    "sidebar.js"
     "style.css"
     "talk.js"
     "usage.js"
     "words.js"
 ];
 
-/// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output cannot
-/// become markup.
+/// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output becomes
+/// markup only through the sanitizer. A worker takes its policy from its own script's response.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
-     trusted-types 'none'",
+     trusted-types dompurify markdown-worker",
 );
 
 /// Serves the web UI.
@@ -99,6 +116,7 @@ pub(super) async fn serve_verify_page() -> Response {
     responses(
         (status = 200, content(
             (String = "text/javascript"), (String = "text/css"), (String = "image/svg+xml"),
+            (String = "text/plain"),
         )),
         (status = 404, description = "File not found."),
     ),
@@ -112,7 +130,9 @@ pub(super) async fn serve_asset(
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
+        Some("txt") => "text/plain; charset=utf-8",
         _ => "text/javascript; charset=utf-8",
     };
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static(content_type))], *text).into_response())
+    let content_type = (CONTENT_TYPE, HeaderValue::from_static(content_type));
+    Ok(([content_type, (CONTENT_SECURITY_POLICY, POLICY)], *text).into_response())
 }

@@ -1,9 +1,11 @@
 //! Tests of the web UI at `/`, in a locally installed browser.
 
 use std::path::PathBuf;
+use std::process::Stdio;
 
-use bizra_config::Config;
+use bizra_config::{Config, McpServerConfig, ModelServerConfig};
 use bizra_omega::node;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::live::{self, SECOND};
 use crate::python;
@@ -17,8 +19,8 @@ pub(crate) fn browser() -> Result<PathBuf, String> {
     places.find(|place| place.exists()).ok_or_else(|| format!("none of {}", names.join(", ")))
 }
 
-/// Runs `page.py` against a node with this configuration; skips if there is no browser.
-async fn run(config: Config, args: &[&str]) {
+/// Runs a Python script against a node with this configuration; skips if there is no browser.
+async fn run(name: &str, config: Config, args: &[&str]) {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
@@ -27,7 +29,7 @@ async fn run(config: Config, args: &[&str]) {
     let node = node::start(config).await.unwrap();
     let token = std::fs::read_to_string(data_dir.join("api-token")).unwrap();
     let mut script = tokio::process::Command::new(python);
-    script.arg(python::script("page.py")).arg(browser);
+    script.arg(python::script(name)).arg(browser);
     script.args([&format!("http://{}", node.address()), token.trim()]).args(args);
     let output = script.kill_on_drop(true).output();
     let output = tokio::time::timeout(600 * SECOND, output).await.expect("it ends");
@@ -39,7 +41,29 @@ async fn run(config: Config, args: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_chats_and_shows_an_actor_restart() {
     let dir = tempfile::tempdir().unwrap();
-    run(live::config(dir.path()), &[]).await;
+    run("page.py", live::config(dir.path()), &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_chat_works_for_the_owner_and_for_a_key() {
+    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
+        return;
+    };
+    let mut model = tokio::process::Command::new(&python);
+    model.arg(python::script("scripted_model.py")).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut model = model.spawn().unwrap();
+    let url = BufReader::new(model.stdout.take().unwrap()).lines().next_line().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    config.inference.openai = vec![ModelServerConfig {
+        name: "cloud".into(),
+        url: url.unwrap(),
+        external: Some(true),
+        ..ModelServerConfig::default()
+    }];
+    let tools = [python, python::script("mcp_peer.py")].map(|path| path.display().to_string());
+    config.agents.mcp = [("sdk".into(), McpServerConfig::Command(tools.into()))].into();
+    run("chat.py", config, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,5 +71,5 @@ async fn the_page_chats_and_shows_an_actor_restart() {
 async fn the_readme_shows_the_page_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let images = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/images");
-    run(config_with_engine(dir.path()), &["--save", images]).await;
+    run("page.py", config_with_engine(dir.path()), &["--save", images]).await;
 }

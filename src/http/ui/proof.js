@@ -1,13 +1,13 @@
 // Envelope dialog: validity, gate verdicts and download.
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { act, shared } from "./node.js";
-import { Dot, Facts, Problem } from "./words.js";
+import { Dot, Facts, Problem, download } from "./words.js";
 
 /** Verifies an envelope on the node, and checks that its payload matches `text`, if given. */
 export async function check(envelope, text) {
   const response = await act("POST", "/api/v1/pci/envelope/verify?fresh=false", envelope);
   const report = await response.json();
-  if (!report.valid || text === undefined || envelope.payload.text === text) return report;
+  if (!report.valid || text === undefined || (envelope.payload.text ?? "") === text) return report;
   return { ...report, valid: false, error: "The text on this page is not the one that was signed." };
 }
 
@@ -18,12 +18,7 @@ export async function check(envelope, text) {
 export async function save(response, request) {
   const { id } = response.envelope;
   const exported = await act("POST", `/api/v1/pci/envelope/${id}/bundle`, { response, request });
-  const file = new Blob([JSON.stringify(await exported.json(), null, 2)], { type: "application/json" });
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(file);
-  link.download = `${id}.json`;
-  link.click();
-  URL.revokeObjectURL(link.href);
+  download(`${id}.json`, "application/json", JSON.stringify(await exported.json(), null, 2));
 }
 
 const shown = shared(null);

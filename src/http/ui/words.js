@@ -32,3 +32,28 @@ export const Problem = ({ error }) => error && html`<p class="problem" role="ale
 export const Facts = ({ of }) => html`<dl class="facts">
   ${of.filter(([, value]) => value != null && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}
 </dl>`;
+
+/** Copies `text` to the clipboard, and marks `button` with the class `copied` for a moment. */
+export async function copyText(text, button) {
+  if (navigator.clipboard) await navigator.clipboard.writeText(text);
+  else {
+    // Pages that are served over plain HTTP from another machine have no Clipboard API.
+    const write = (event) => {
+      event.clipboardData.setData("text/plain", text);
+      event.preventDefault();
+    };
+    document.addEventListener("copy", write, { once: true });
+    document.execCommand("copy");
+  }
+  button.classList.add("copied");
+  setTimeout(() => button.classList.remove("copied"), 1500);
+}
+
+/** Offers `text` as a file download. */
+export function download(name, type, text) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([text], { type }));
+  link.download = name;
+  link.click();
+  URL.revokeObjectURL(link.href);
+}

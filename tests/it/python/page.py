@@ -25,9 +25,6 @@ WAIT_MS = 60_000
 MODEL = "smollm2-135m-instruct"
 WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 
-# What a model could say to whoever shows it as markup.
-MARKUP = "<img src=x onerror=document.title='hacked'> **<b>bold</b>** `<script>` \n```\n</code><h1>\n```"
-
 
 def opened(browser: Browser, url: str, errors: list[str], **context) -> Page:
     """A page whose errors are noted."""
@@ -40,7 +37,7 @@ def opened(browser: Browser, url: str, errors: list[str], **context) -> Page:
 
 
 def ask(page: Page, text: str) -> None:
-    page.get_by_label("Message").fill(text)
+    page.get_by_label("Message", exact=True).fill(text)
     page.keyboard.press("Enter")
 
 
@@ -54,6 +51,7 @@ def talk(page: Page) -> None:
     ask(page, "What is gravity?")
     proof = page.locator(".proof")
     expect(proof).to_contain_text("Valid proof")
+    proof.locator("summary").click()
     with page.expect_download() as download:
         proof.get_by_role("button", name="Save").click()
     bundle = json.loads(download.value.path().read_text())
@@ -72,28 +70,17 @@ def talk(page: Page) -> None:
     proof.get_by_role("button", name="Check").click()
     expect(page.get_by_label("Proof")).to_contain_text("signature")
     page.keyboard.press("Escape")
-    page.get_by_role("button", name="Answer again").click()
-    expect(page.get_by_role("button", name="Stop")).to_have_count(0)
+    page.get_by_role("button", name="Regenerate").click()
+    expect(page.locator(".versions")).to_have_text("2/2")
+    expect(page.locator(".conversation")).to_have_attribute("data-saved", "true")
     expect(page.locator(".answered")).to_have_count(1)
     page.reload()
     expect(page.locator(".answered")).to_have_count(1)
 
 
-def markup(page: Page) -> None:
-    """What a model says stays text."""
-    chunk = json.dumps({"choices": [{"delta": {"content": MARKUP}}]})
-    path = "**/v1/chat/completions"
-    page.route(path, lambda it: it.fulfill(content_type="text/event-stream", body=f"data: {chunk}\n\ndata: [DONE]\n\n"))
-    ask(page, MARKUP)
-    expect(page.locator(".answered").last).to_contain_text("<img src=x")
-    assert page.locator("main img, main script, main b, main ol h1").count() == 0
-    assert "hacked" not in page.title()
-    page.unroute(path)
-
-
 def pictures(page: Page) -> None:
     """A model that sees is shown a picture, which is made smaller."""
-    models = {"models": [{"name": "eye", "available": True, "reads_images": True, "note": None}]}
+    models = {"models": [{"name": "eye", "available": True, "reads_images": True, "capabilities": ["completion"], "note": None}]}
     page.route("**/api/v1/inference/models", lambda it: it.fulfill(json=models))
     page.route("**/v1/chat/completions", lambda it: it.fulfill(status=400, json={"error": {"message": "none"}}))
     page.reload()
@@ -149,7 +136,7 @@ SCROLL = """async (box) => {
   const times = [];
   const frame = () => new Promise(requestAnimationFrame);
   for (let before = await frame(); times.length < 180;) {
-    box.scrollBy(0, getComputedStyle(box).flexDirection === "column-reverse" ? -300 : 300);
+    box.scrollBy(0, box.matches(".scroller") ? -30 : 300);
     const now = await frame();
     times.push(now - before);
     before = now;
@@ -166,9 +153,8 @@ def crowds(browser: Browser, url: str, errors: list[str]) -> None:
     body = json.dumps({"actors": tree})
     page.route("**/api/v1/actors", lambda it: it.fulfill(content_type="application/json", body=body))
     said = [{"role": ["user", "assistant"][at % 2], "text": f"Message {at}"} for at in range(10_000)]
-    page.evaluate("said => sessionStorage.setItem('bizra-talk', said)", json.dumps(said))
-    page.reload()
-    for view, box, last in [("talk", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
+    assert page.request.post(f"{url}/api/v1/conversations/long", data={"revision": 0, "content": {"title": "Long", "messages": said}}).ok
+    for view, box, last in [("talk/long", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
         page.goto(f"{url}/#{view}")
         expect(page.locator("main")).to_contain_text(last)
         times = page.locator(box).evaluate(SCROLL)
@@ -197,7 +183,6 @@ def test(browser: Browser, url: str, token: str) -> None:
     errors: list[str] = []
     page = opened(browser, url, errors, viewport=WIDE)
     talk(page)
-    markup(page)
     assert not errors, errors
     pictures(page)
     actors(page, token)
@@ -212,30 +197,32 @@ def test(browser: Browser, url: str, token: str) -> None:
 
 def save(browser: Browser, url: str, token: str, folder: Path) -> None:
     """Talks with a small model, which the node fetches, and makes two actors fail."""
-    page = opened(browser, url, [], viewport={"width": 1200, "height": 640})
+    page = opened(browser, url, [], viewport={"width": 1200, "height": 760})
 
     def picture(name: str) -> None:
         for scheme in ["light", "dark"]:
             page.emulate_media(color_scheme=scheme)
             image = Image.open(BytesIO(page.screenshot())).convert("RGB")
             # A third of the size, and nobody sees it: the page has few colours.
-            image.quantize(64, dither=Image.Dither.NONE).save(folder / f"{name}-{scheme}.png", optimize=True)
+            image.quantize(128, dither=Image.Dither.NONE).save(folder / f"{name}-{scheme}.png", optimize=True)
 
     page.evaluate("token => sessionStorage.setItem('bizra-token', token)", token)
     page.reload()
     page.request.post(f"{url}/api/v1/models/pull", headers={"authorization": f"Bearer {token}"}, data={"name": MODEL})
     expect(page.locator(f"option[value='{MODEL}']")).to_be_attached(timeout=300_000)
     page.get_by_label("Model").select_option(MODEL)
-    # The first answer waits until the model is in memory, which the second one does not.
-    ask(page, "Hello")
-    expect(page.locator(".proof")).to_contain_text("Valid proof", timeout=300_000)
-    page.get_by_role("button", name="New").click()
-    ask(page, "What is gravity?")
-    expect(page.locator(".proof")).to_contain_text("Valid proof", timeout=300_000)
+    for text in ["Write a haiku about the sea.", "Explain what a hash is.", "Write a Python function that reverses a string."]:
+        page.get_by_role("link", name="New chat").click()
+        page.get_by_role("button", name="Settings").click()
+        page.get_by_label("Temperature").fill("0")
+        page.get_by_role("button", name="Save", exact=True).click()
+        ask(page, text)
+        expect(page.locator(".proof")).to_contain_text("Valid proof", timeout=300_000)
+    page.locator(".proof summary").click()
+    page.mouse.move(0, 0)
     page.get_by_label("Message").blur()
     # What this machine takes, busy as it may be, says nothing of others.
     page.locator("dt", has_text="Speed").evaluate("it => { it.hidden = it.nextElementSibling.hidden = true; }")
-    page.locator(".scroller").evaluate("it => it.scrollTo(0, -it.scrollHeight)")
     picture("talk")
     page.get_by_role("link", name="Actors").click()
     page.wait_for_timeout(60_000)  # The strip shows a minute.

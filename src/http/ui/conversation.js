@@ -1,0 +1,191 @@
+// Conversations: their messages, and loading, saving and exporting them.
+//
+// A `chat` is a shared store of `{ id, revision, title, settings, messages, leaf }`, plus `isLoading`, `loadError`,
+// `savesPending`, `saveError`, `notice`, and while an answer is running its `AbortController` as `running`.
+//
+// Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
+// last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
+// `calls`, `proof`, `error`, `isRunning` or `isStopped`, and has the `system` prompt and `tools` of its request.
+// Messages are replaced, never mutated, so that the others do not re-render.
+import { act, shared } from "./node.js";
+import { download } from "./words.js";
+
+export const TITLE_CHARS_MAX = 200;
+const MODEL_STORAGE_KEY = "bizra-model";
+
+/** Counts this page's changes to the list of conversations. */
+export const listVersion = shared(0);
+
+/** Conversations in memory: the open one, and those with work in progress or unsaved messages. */
+const chats = new Set();
+let lastOpened = null;
+
+const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
+// `crypto.randomUUID` is missing on pages that are served over plain HTTP.
+const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
+
+export const update = (chat, part) => chat.set({ ...chat.get(), ...part });
+
+function create(state) {
+  const settings = { model: localStorage.getItem(MODEL_STORAGE_KEY) ?? "auto" };
+  const chat = shared({ revision: 0, title: "", settings, messages: [], leaf: null, ...state });
+  chats.add(chat);
+  return Object.assign(chat, { saved: Promise.resolve(), draft: "" });
+}
+
+const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
+
+/** Whether the node has all of `chat`, and no answer is running. */
+export const isSettled = (chat) => !isBusy(chat) && !chat.get().saveError;
+
+addEventListener("beforeunload", (event) => [...chats].some(isBusy) && event.preventDefault());
+
+async function load(chat) {
+  const before = chat.get();
+  try {
+    const { revision, content } = await (await act("GET", pathOf(before.id))).json();
+    // The user was faster. Saving will notice the conflict.
+    if (chat.get() !== before) return;
+    const { settings = before.settings, leaf } = content.metadata ?? {};
+    // Another client of the API may have saved a plain list, or a cycle.
+    const isTree = leaf != null && content.messages.every(({ parent }, at) => parent == null || parent < at);
+    const messages = content.messages.map(({ metadata, parent, ...message }, at) => (
+      { ...metadata, ...message, parent: isTree ? parent : at > 0 ? at - 1 : null }
+    ));
+    const last = messages.length > 0 ? messages.length - 1 : null;
+    chat.set({ id: before.id, revision, title: content.title, settings, messages, leaf: messages[leaf] ? leaf : last });
+  } catch (error) {
+    if (before.isLoading) update(chat, { isLoading: false, loadError: error });
+  }
+}
+
+/** Returns the conversation `id`, which starts loading unless it is in memory. */
+function find(id) {
+  const known = [...chats].find((it) => it.get().id === id && !it.get().loadError);
+  if (known) return known;
+  const chat = create({ id, isLoading: true });
+  chat.saved = load(chat);
+  return chat;
+}
+
+/** Opens the conversation `id`: an empty one for "new", and the previous one for no id. */
+export function openChat(id) {
+  lastOpened = id && id !== "new" ? find(id) : (!id && lastOpened) || create({ id: randomId() });
+  for (const chat of chats) if (chat !== lastOpened && isSettled(chat)) chats.delete(chat);
+  return lastOpened;
+}
+
+/** Reloads `chat` if the list `summaries` shows that another browser has changed it. */
+export function refresh(chat, summaries) {
+  const { id, revision, isLoading } = chat.get();
+  if (!isLoading && isSettled(chat) && summaries.some((it) => it.id === id && it.revision > revision)) load(chat);
+}
+
+function contentOf({ title, settings, messages, leaf }) {
+  const stored = ({ role, text, parent, envelope_id, isRunning, ...metadata }) => (
+    { role, text: text.toWellFormed(), parent, envelope_id, metadata: isRunning ? { ...metadata, isStopped: true } : metadata }
+  );
+  return { title, messages: messages.map(stored), metadata: { settings, leaf } };
+}
+
+async function write(chat, isCopy) {
+  const state = chat.get();
+  if (state.isDeleted || state.messages.length === 0) return;
+  try {
+    const { revision } = await (await act("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
+    update(chat, { revision, saveError: null });
+    listVersion.set(listVersion.get() + 1);
+  } catch (error) {
+    if (error.code === "CONVERSATION_CONFLICT" && !isCopy) {
+      update(chat, { id: randomId(), revision: 0, notice: "This conversation was changed or deleted elsewhere, so your version was saved as a copy." });
+      return write(chat, true);
+    }
+    update(chat, { saveError: error });
+  }
+}
+
+/** Saves `chat` after its earlier saves. A failure is reported in its `saveError`. */
+export function save(chat) {
+  const count = (change) => update(chat, { savesPending: (chat.get().savesPending ?? 0) + change });
+  count(1);
+  chat.saved = chat.saved.then(() => write(chat)).finally(() => count(-1));
+  return chat.saved;
+}
+
+export function changeSettings(chat, part) {
+  if (part.model) localStorage.setItem(MODEL_STORAGE_KEY, part.model);
+  update(chat, { settings: { ...chat.get().settings, ...part } });
+  save(chat);
+}
+
+/** Returns the indices of the messages from the first one to `leaf`. */
+export function branch(messages, leaf) {
+  const indices = [];
+  for (let at = leaf; at != null; at = messages[at].parent) indices.push(at);
+  return indices.reverse();
+}
+
+/** Adds `message` as the new leaf, and returns its index. */
+export function append(chat, message) {
+  const { messages, title } = chat.get();
+  const firstWords = [...message.text.trim().replace(/\s+/g, " ").slice(0, 200)].slice(0, 60).join("");
+  update(chat, { messages: [...messages, message], leaf: messages.length, title: title || firstWords || "Image", notice: null });
+  return messages.length;
+}
+
+export function changeMessage(chat, at, part) {
+  const { messages } = chat.get();
+  update(chat, { messages: messages.with(at, { ...messages[at], ...part }) });
+}
+
+/** Shows the message `at`, followed by the newest messages that continue it. */
+export function showVersion(chat, at) {
+  const descendants = new Set([at]);
+  chat.get().messages.forEach(({ parent }, index) => descendants.has(parent) && descendants.add(index));
+  update(chat, { leaf: [...descendants].at(-1) });
+  save(chat);
+}
+
+/** Resolves to the conversation `id` once it is loaded. */
+async function loaded(id) {
+  const chat = find(id);
+  await chat.saved;
+  if (chat.get().loadError) throw chat.get().loadError;
+  return chat;
+}
+
+export async function rename(id, title) {
+  const chat = await loaded(id);
+  update(chat, { title });
+  await save(chat);
+  if (chat.get().saveError) throw chat.get().saveError;
+}
+
+export async function remove(id) {
+  const chat = [...chats].find((it) => it.get().id === id);
+  await chat?.saved;
+  await act("DELETE", pathOf(id)).catch((error) => {
+    if (error.status !== 404) throw error;
+  });
+  listVersion.set(listVersion.get() + 1);
+  if (!chat) return;
+  update(chat, { isDeleted: true });
+  chat.get().running?.abort();
+  chats.delete(chat);
+  if (chat === lastOpened) location.replace("#talk/new");
+}
+
+/** Downloads the shown messages as Markdown ("md"), or everything as the API's JSON ("json"). */
+export async function exportChat(id, format) {
+  const state = (await loaded(id)).get();
+  const name = `${state.title.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-").replace(/^-|-$/g, "") || "conversation"}.${format}`;
+  if (format === "json") return download(name, "application/json", JSON.stringify(contentOf(state), null, 2));
+  const section = ({ role, text, calls = [] }) => [
+    `## ${role === "user" ? "User" : "Assistant"}`,
+    text,
+    ...calls.map((call) => `Tool call \`${call.name}\`:\n\n${`${call.arguments}\n${call.result ?? ""}`.replace(/^/gm, "    ")}`),
+  ];
+  const system = state.settings.system ? ["## System", state.settings.system] : [];
+  const sections = branch(state.messages, state.leaf).flatMap((at) => section(state.messages[at]));
+  download(name, "text/markdown", `${[`# ${state.title}`, ...system, ...sections].filter(Boolean).join("\n\n")}\n`);
+}

@@ -1,0 +1,196 @@
+// One message of a conversation. An answer shows its reasoning, tool calls, sources and proof.
+import { Component, html, useEffect, useRef, useState } from "./preact.js";
+import { branch, showVersion } from "./conversation.js";
+import { direction } from "./direction.js";
+import { answer, ask, promptOf } from "./generation.js";
+import { IconButton } from "./icons.js";
+import { Markdown } from "./markdown.js";
+import { check, save, show } from "./proof.js";
+import { Dot, Facts, Problem, copyText, span } from "./words.js";
+
+const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
+
+/** Collapsible section whose content is rendered only while it is open. */
+function Disclosure({ summary, class: name, children }) {
+  const [isOpen, setOpen] = useState(false);
+  return html`<details class="disclosure ${name}" onToggle=${(event) => setOpen(event.target.open)}>
+    <summary>${summary}</summary>
+    ${isOpen && children}
+  </details>`;
+}
+
+function ToolCall({ call: { name, arguments: json, result, isError }, isRunning }) {
+  const [state, words] = result == null ? ["", isRunning ? "Calling" : "Cancelled"] : isError ? ["bad", "Failed"] : ["good", "Called"];
+  return html`<${Disclosure} class="tool-call" summary=${html`<span><${Dot} state=${state} />${words} <code>${name}</code></span>`}>
+    <${Facts} of=${[["Arguments", html`<pre>${json}</pre>`], ["Result", result != null ? html`<pre>${result}</pre>` : null]]} />
+  <//>`;
+}
+
+/** Passages of the user's documents that the model was given. It cites them by number. */
+function Sources({ sources, text }) {
+  if (sources.length === 0) return html`<p class="quiet">Memory had nothing that matches this question.</p>`;
+  const cited = new Set(text.match(/\[\d+(, *\d+)*\]/g)?.join().match(/\d+/g));
+  return html`<div class="sources" role="group" aria-label="Sources">${sources.map((source) => html`
+    <${Disclosure} class="source" summary=${html`<span>[${source.number}] <bdi>${source.document ?? "Saved note"}</bdi>${cited.has(String(source.number)) ? "" : " (not cited)"}</span>`}>
+      <p dir=${direction(source.text)}>${source.text}</p>
+    <//>`)}
+  </div>`;
+}
+
+/** Names the machines that generated an answer; there are several after a failover. */
+function machinesOf({ tier, parts, attempts, egress }) {
+  const name = (it) => {
+    if (it.tier === "Edge") return "this node";
+    return egress?.find(({ backend }) => backend === it.backend)?.destination.replace(/^member:.*/, "") || it.backend;
+  };
+  return [...new Set((parts ?? [attempts?.at(-1) ?? { tier }]).map(name))].join(", then ");
+}
+
+/** Returns the verification report of an answer once `element` is in view, so that a long conversation opens quickly. */
+function useVerification(element, { proof, text }) {
+  const [report, setReport] = useState(null);
+  useEffect(() => {
+    setReport(null);
+    const observer = new IntersectionObserver((entries) => {
+      if (!entries.some((it) => it.isIntersecting)) return;
+      observer.disconnect();
+      check(proof.envelope, text).then(setReport, (error) => setReport({ isUnchecked: true, error: error.message }));
+    });
+    observer.observe(element.current);
+    return () => observer.disconnect();
+  }, [proof, text]);
+  return report;
+}
+
+function Proof({ chat, at, message }) {
+  const { proof, reasoning, text } = message;
+  const { payload, gates } = proof.envelope;
+  const element = useRef();
+  const report = useVerification(element, message);
+  const [error, setError] = useState(null);
+  const saveBundle = () => save({ ...proof, reasoning }, promptOf(chat.get().messages, at)).then(() => setError(null), setError);
+  const [state, verdict] = !report ? ["", "Checking the proof"] : report.valid ? ["good", "Valid proof"] : report.isUnchecked ? ["warn", "Proof not checked"] : ["bad", "Not valid"];
+  // A retry lists the same values again.
+  const redacted = Object.entries(Object.assign({}, ...(payload.egress ?? []).map((it) => it.redacted)));
+  const redactions = redacted.reduce((sum, [, count]) => sum + count, 0);
+  return html`<details class="proof" ref=${element}>
+    <summary>
+      <span><${Dot} state=${state} />${verdict}</span>
+      <span>${payload.model} on ${machinesOf(payload)}</span>
+      ${redactions > 0 && html`<span class="redacted">${plural(redactions, "secret")} redacted</span>`}
+    </summary>
+    <div>
+      <${Problem} error=${error ?? (report?.error && { message: report.error })} />
+      <${Facts} of=${[
+        ["Served as", payload.served_model],
+        ["Engine", payload.engine ?? payload.attempts?.at(-1)?.backend],
+        ["Sent to", [...new Set(payload.egress?.map((it) => it.destination))].join(", ")],
+        ["Redacted", redacted.map(([kind, count]) => `${count} ${kind}`).join(", ")],
+        ["Gates passed", gates.output?.passed.join?.(", ")],
+        ["Preferences", proof.preferences?.text],
+        ["Tokens", `${payload.prompt_tokens?.toLocaleString()} in the prompt, ${payload.completion_tokens?.toLocaleString()} generated`],
+        ["Speed", `${proof.tokens_per_second.toFixed(0)} tokens/s, ${span(proof.duration_ms / 1000)}`],
+      ]} />
+      <p class="actions">
+        <button onClick=${saveBundle}>Save proof</button>
+        <button onClick=${() => show(proof.envelope, text)}>Check</button>
+      </p>
+    </div>
+  </details>`;
+}
+
+/** Switches between the messages `versions`, which an edit or a regeneration made. */
+function Versions({ chat, at, versions, isLocked }) {
+  const position = versions.indexOf(at);
+  const button = (icon, label, to) => html`<${IconButton} icon=${icon} label=${label} disabled=${isLocked || to == null} onClick=${() => showVersion(chat, to)} />`;
+  return versions.length > 1 && html`<span class="versions">
+    ${button("previous", "Previous version", versions[position - 1])}${position + 1}/${versions.length}${button("next", "Next version", versions[position + 1])}
+  </span>`;
+}
+
+const CopyButton = ({ text }) => text && html`<${IconButton} icon="copy" label="Copy" onClick=${(event) => copyText(text, event.currentTarget)} />`;
+
+function Editor({ chat, message: { text, images, parent }, close }) {
+  const box = useRef();
+  useEffect(() => {
+    box.current.value = text;
+    box.current.focus();
+  }, []);
+  const submit = (event) => {
+    event.preventDefault();
+    if (!box.current.value.trim() || chat.get().running) return;
+    ask(chat, { text: box.current.value.trim(), images, parent });
+    close();
+  };
+  const press = (event) => (event.key === "Escape" ? close() : isSendKey(event) && submit(event));
+  return html`<form class="editor" onSubmit=${submit}>
+    <textarea ref=${box} aria-label="Edited text" dir=${direction(text)} onKeyDown=${press}></textarea>
+    <p class="actions"><button type="button" onClick=${close}>Cancel</button><button class="main">Save and send</button></p>
+  </form>`;
+}
+
+/** Whether a key press sends the message. Touch keyboards have no Shift+Enter, so there Enter starts a new line. */
+export const isSendKey = (event) => event.key === "Enter" && !event.shiftKey && !event.isComposing && !matchMedia("(pointer: coarse)").matches;
+
+function Question(props) {
+  const { chat, at, message, isLast, isLocked } = props;
+  const [isEditing, setEditing] = useState(false);
+  if (isEditing) return html`<li class="asked"><${Editor} chat=${chat} message=${message} close=${() => setEditing(false)} /></li>`;
+  return html`<li class="asked">
+    <div class="bubble">
+      <span class="hidden">You: </span>
+      ${message.text.split(/\n\n/).map((text) => html`<p dir=${direction(text)}>${text}</p>`)}
+      ${message.images?.map((url) => html`<img src=${url} alt="Attached image" />`)}
+    </div>
+    <div class="message-actions">
+      <${Versions} ...${props} />
+      <${CopyButton} text=${message.text} />
+      <${IconButton} icon="edit" label="Edit" disabled=${isLocked} onClick=${() => setEditing(true)} />
+      ${isLast && !isLocked && html`<button onClick=${() => answer(chat, at)}>Answer</button>`}
+    </div>
+  </li>`;
+}
+
+const UNFINISHED = { length: "The answer reached the token limit or the end of the context window.", timeout: "The answer reached the time limit." };
+
+function Answer(props) {
+  const { chat, at, message, isLocked } = props;
+  const { text, reasoning, calls, proof, error, isRunning, isStopped, envelope_id: envelopeId } = message;
+  const regenerate = () => {
+    const { messages } = chat.get();
+    answer(chat, branch(messages, at).findLast((index) => messages[index].role === "user"));
+  };
+  const isThinking = isRunning && !text && !calls;
+  const note = proof ? UNFINISHED[proof.envelope.payload.finish_reason]
+    : envelopeId ? "The node's owner has erased this answer."
+    : isStopped && "Stopped. An incomplete answer has no proof.";
+  return html`<li class="answered" aria-busy=${Boolean(isRunning)}>
+    <span class="hidden">Answer: </span>
+    ${reasoning && html`<${Disclosure} class="reasoning" summary=${html`<span class=${isThinking ? "waiting" : ""}>Reasoning</span>`}><${Markdown} text=${reasoning} /><//>`}
+    <${Markdown} key="text" text=${text} />
+    ${isThinking && !reasoning && html`<p class="waiting">Thinking</p>`}
+    ${calls?.map((call) => html`<${ToolCall} call=${call} isRunning=${isRunning} />`)}
+    ${proof?.memory && !calls && html`<${Sources} sources=${proof.memory.sources} text=${text} />`}
+    ${error && html`<p class="problem" role="alert">${error}</p>`}
+    ${note && html`<p class="quiet">${note}</p>`}
+    ${!isRunning && html`<div class="answer-footer">
+      ${proof && html`<${Proof} chat=${chat} at=${at} message=${message} />`}
+      <div class="message-actions">
+        <${Versions} ...${props} />
+        <${CopyButton} text=${text} />
+        <${IconButton} icon="regenerate" label="Regenerate" disabled=${isLocked} onClick=${regenerate} />
+      </div>
+    </div>`}
+  </li>`;
+}
+
+/** The message `at` of `chat`. `versions` are the indices of it and its siblings; `isLocked` while an answer runs. */
+export class Message extends Component {
+  shouldComponentUpdate(next) {
+    return Object.keys(next).some((name) => next[name] !== this.props[name]);
+  }
+
+  render(props) {
+    return html`<${props.message.role === "user" ? Question : Answer} ...${props} />`;
+  }
+}

@@ -1,0 +1,296 @@
+"""The chat of the web UI in a browser, for the owner and for API keys.
+
+chat.py BROWSER URL TOKEN    needs a node with scripted_model.py as an external backend and mcp_peer.py as `sdk`
+"""
+
+import json
+import sys
+
+from axe_playwright_python.sync_playwright import Axe
+from page import PHONE, WIDE, ask, opened
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+# "Python is a programming language", and "peace".
+ARABIC = "Python \u0647\u064a \u0644\u063a\u0629 \u0628\u0631\u0645\u062c\u0629."
+PEACE = "\u0633\u0644\u0627\u0645"
+CODE = 'fn main() {\n    println!("<b>");\n}'
+MARKDOWN = rf"""## Title
+
+It costs $5 and $10, and a Vec<String> is in the [manual][rust].
+
+1. One
+   - nested *item*
+
+2. Two
+
+- [x] done
+
+| Name | Value |
+|---|--:|
+| a<br>b | $x_1 * y_2$ |
+
+Inline \(\mathbb{{R}}\), then
+$$
+a
+=
+b
+$$
+
+\[ \frac{{1}}{{2}} \]
+
+```rust
+{CODE}
+```
+
+{ARABIC}
+
+The word for peace is {PEACE}.
+
+[rust]: https://example.org/manual"""
+
+HOSTILE = r"""<img src=x onerror="document.title='hacked'"> <script>document.title='hacked'</script>
+
+<style>main { display: none }</style><iframe src="https://example.org"></iframe>
+
+![logo](https://example.org/leak.png) [one](javascript:document.title='hacked') [two](/api/v1/status)
+[three](<data:text/html,hacked>) ![x"><img src=x>](https://example.org/"><img/src=x>)
+
+$\href{javascript:alert(1)}{x} \includegraphics{https://example.org/leak.png}$
+
+```"><img src=x>
+</code><h1>
+```"""
+
+
+def button(scope, name: str):
+    return scope.get_by_role("button", name=name, exact=True)
+
+
+def answered(page: Page, text: str):
+    """Sends `text`, and returns its answer once that has a valid proof."""
+    count = page.locator(".answered").count()
+    ask(page, text)
+    expect(page.locator(".answered").nth(count)).to_contain_text("Valid proof")
+    expect(button(page, "Send")).to_be_visible()
+    return page.locator(".answered").last
+
+
+def saved(page: Page) -> None:
+    expect(page.locator(".conversation")).to_have_attribute("data-saved", "true")
+
+
+def new_chat(page: Page) -> None:
+    page.get_by_role("link", name="New chat").click()
+    expect(page.get_by_role("heading", name="Talk with this node")).to_be_visible()
+    page.get_by_label("Model").select_option("scripted")
+
+
+def sign_in(page: Page, secret: str) -> None:
+    page.get_by_label("API key or token").fill(secret)
+    button(page, "Continue").click()
+
+
+def assert_accessible(page: Page) -> None:
+    found = Axe().run(page).response["violations"]
+    assert not found, [(it["id"], it["nodes"][0]["html"], it["nodes"][0]["failureSummary"]) for it in found]
+
+
+def markdown(page: Page) -> None:
+    """Markdown is formatted as it streams, and again after a reload."""
+    new_chat(page)
+    ask(page, f"Stall: soon\n\n{MARKDOWN}\n\nMore")
+    answer = page.locator(".answered .markdown")
+    expect(answer).to_contain_text("More and so on")
+    for is_streaming in [True, False]:
+        expect(answer.locator("h2")).to_have_text("Title")
+        expect(answer).to_contain_text("It costs $5 and $10, and a Vec<String> is")
+        expect(answer.get_by_role("link", name="manual")).to_have_attribute("href", "https://example.org/manual")
+        expect(answer.locator("ol > li")).to_have_count(2)
+        expect(answer.locator("ol ul em")).to_have_text("item")
+        expect(answer.get_by_role("checkbox")).to_be_checked()
+        expect(answer.locator("td br")).to_have_count(1)
+        expect(answer.locator("math")).to_have_text(["x1\u2217y2", "\u211d", "a=b", "12"])
+        expect(answer.locator("pre .keyword")).to_have_text("fn")
+        expect(answer.get_by_text(ARABIC)).to_have_css("direction", "rtl")
+        expect(answer.get_by_text("The word for peace")).to_have_css("direction", "ltr")
+        if is_streaming:
+            button(page, "Stop").click()
+            expect(page.locator(".answered")).to_contain_text("Stopped")
+            saved(page)
+            page.reload()
+    button(answer, "Copy code").click()
+    expect(answer.locator(".copied")).to_be_visible()
+    assert page.evaluate("navigator.clipboard.readText()") == CODE
+    expect(page.locator(".bubble").get_by_text(ARABIC)).to_have_css("direction", "rtl")
+
+
+def hostile_output(page: Page) -> None:
+    """Model output runs no script, loads nothing, and links only to the web."""
+    new_chat(page)
+    answer = answered(page, HOSTILE).locator(".markdown")
+    expect(answer).to_contain_text("</code><h1>")
+    assert answer.locator("img, script, style, iframe, h1, mglyph").count() == 0
+    links = answer.locator("[href]").evaluate_all("all => all.map((it) => [it.href.slice(0, 6), it.rel])")
+    assert links and all(link == ["https:", "noopener noreferrer"] for link in links), links
+    assert "hacked" not in page.title()
+
+
+def settings_and_versions(page: Page) -> None:
+    """Settings reach the model. An edit and a regeneration keep the earlier versions, each with its proof."""
+    new_chat(page)
+    button(page, "Settings").click()
+    page.get_by_label("System prompt").fill("Be brief.")
+    for label, value in [("Temperature", "0"), ("Maximum tokens", "900")]:
+        page.get_by_label(label).fill(value)
+    assert_accessible(page)
+    button(page, "Save").click()
+    answer = answered(page, "Request:")
+    expect(answer.locator("pre")).to_contain_text("}")
+    request = json.loads(answer.locator("pre").text_content())
+    assert request["messages"][0] == {"role": "system", "content": "Be brief."}, request
+    assert request["temperature"] == 0 and 900 in (request.get("max_tokens"), request.get("max_completion_tokens")), request
+    expect(page.locator(".context")).to_contain_text("/ 131K tokens")
+
+    answer = answered(page, "Think: first")
+    expect(answer).not_to_contain_text("consider")
+    answer.get_by_text("Reasoning").click()
+    expect(answer.locator(".reasoning strong")).to_have_text("consider")
+    button(page, "Edit").last.click()
+    page.get_by_label("Edited text").fill("second")
+    page.keyboard.press("Enter")
+    expect(answer).to_contain_text("second")
+    button(answer, "Regenerate").click()
+    expect(answer.locator(".versions")).to_have_text("2/2")
+    button(page.locator(".asked"), "Previous version").click()
+    saved(page)
+    page.reload()
+    expect(answer).to_contain_text("Think: first")
+    expect(answer).to_contain_text("Valid proof")
+    assert saved_question(page, answer)["messages"][-1]["text"] == "Think: first"
+
+
+def saved_question(page: Page, answer) -> dict:
+    """Downloads the proof of `answer`. The node adds the question only if it matches the signed hash."""
+    answer.locator(".proof summary").click()
+    with page.expect_download() as download:
+        button(answer, "Save proof").click()
+    return json.loads(download.value.path().read_text())["question"]
+
+
+def redaction(page: Page) -> None:
+    new_chat(page)
+    answer = answered(page, "Write to ann.miller@example.org, whose DB_PASSWORD=Xk9mP2vL5nQ8wz7")
+    expect(answer.locator(".proof summary")).to_contain_text("scripted on 127.0.0.1")
+    expect(answer.locator(".redacted")).to_contain_text("redacted")
+
+
+def tools(page: Page) -> None:
+    """The model calls a chosen tool of a real MCP server, and no other."""
+    new_chat(page)
+    button(page, "Settings").click()
+    page.get_by_label("sdk__add").check()
+    button(page, "Save").click()
+    answer = answered(page, "Call: sdk__add")
+    expect(answer).to_contain_text("The result is 42.")
+    page.get_by_text("Called sdk__add").click()
+    expect(page.locator(".tool-call pre")).to_have_text(['{"a":40,"b":2}', "42"])
+    assert saved_question(page, answer)["tools"]
+    ask(page, "Call: sdk__leave")
+    expect(answer).to_contain_text("not enabled in this conversation")
+    saved(page)
+
+
+def conversations(page: Page, other: Page) -> None:
+    """Conversations follow the account to the browser `other`, and can be searched, renamed, exported and deleted."""
+    new_chat(page)
+    answered(page, "Bread needs flour")
+    answered(page, "and some yeast")
+    saved(page)
+    other.reload()
+    sidebar = other.get_by_role("navigation", name="Conversations")
+    other.get_by_label("Search conversations").fill("YEAST")
+    expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
+    sidebar.get_by_role("link", name="Bread").click()
+    expect(other.locator(".answered")).to_have_count(2)
+
+    def manage(title: str, action: str) -> None:
+        sidebar.get_by_role("button", name=f"delete {title}").first.click()
+        if action == "Rename":
+            other.get_by_label("Title").fill("Baking")
+        button(other, action).click()
+
+    manage("Bread", "Rename")
+    with other.expect_download() as download:
+        manage("Baking", "Export Markdown")
+    assert download.value.path().read_text().startswith("# Baking\n\n## User\n\nBread needs flour\n\n## Assistant")
+    # The first browser still has the revision from before the rename. Neither change is lost.
+    answered(page, "and salt")
+    expect(page.get_by_role("status")).to_contain_text("saved as a copy")
+    saved(page)
+    manage("Baking", "Delete this conversation")
+    button(other, "Delete").click()
+    expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
+    expect(other.get_by_role("heading", name="Talk with this node")).to_be_visible()
+
+
+def test(browser: Browser, url: str, token: str) -> None:
+    errors: list[str] = []
+    page = opened(browser, url, errors, viewport=WIDE, permissions=["clipboard-read", "clipboard-write"])
+    page.context.on("request", lambda it: it.url.startswith((url, "blob:")) or errors.append(f"loaded {it.url}"))
+
+    def as_owner(method: str, path: str, **terms) -> dict:
+        headers = {"authorization": f"Bearer {token}"}
+        return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=terms).json()
+
+    markdown(page)
+    assert_accessible(page)
+    hostile_output(page)
+    redaction(page)
+    button(page, "Sign in").click()
+    sign_in(page, "wrong")
+    expect(page.get_by_role("alert")).to_contain_text("invalid token")
+    sign_in(page, token)
+    expect(page.locator(".account")).to_contain_text("owner")
+    tools(page)
+    assert_accessible(page)
+    owners_address = page.url
+
+    # Behind a proxy, a browser on this machine counts as remote.
+    phone = opened(browser, url, errors, viewport=PHONE, color_scheme="dark", extra_http_headers={"x-forwarded-for": "203.0.113.7"})
+    alice = as_owner("POST", "/keys/alice")["secret"]
+    expired = as_owner("POST", "/keys/old", expires="2020-01-01T00:00:00Z")["secret"]
+    for secret, reason in [(alice + "0", "unknown or revoked"), (expired, "has expired")]:
+        sign_in(phone, secret)
+        expect(phone.get_by_role("alert")).to_contain_text(reason)
+    sign_in(phone, alice)
+    expect(phone.locator(".account")).to_contain_text("alice")
+    expect(phone.get_by_role("link", name="Actors")).to_have_count(0)
+    phone.get_by_label("Model").select_option("scripted")
+    expect(answered(phone, MARKDOWN).locator("math")).to_have_count(4)
+    assert phone.locator(".scroller").evaluate("it => it.scrollWidth <= it.clientWidth && it.clientWidth <= innerWidth")
+    assert_accessible(phone)
+    button(phone, "Show conversations").click()
+    expect(phone.locator(".sidebar li")).to_have_count(1)
+    phone.set_viewport_size(WIDE)
+
+    button(page, "Sign out").click()
+    button(page, "Sign in").click()
+    with page.expect_event("load"):
+        sign_in(page, alice)
+    page.goto(owners_address)
+    expect(page.get_by_role("alert")).to_contain_text("conversation not found")
+    settings_and_versions(page)
+    conversations(page, phone)
+
+    as_owner("DELETE", "/keys/alice")
+    page.evaluate("dispatchEvent(new Event('focus'))")
+    expect(page.get_by_role("dialog")).to_contain_text("unknown or revoked")
+    expect(page.locator(".answered")).to_have_count(0)
+    # The browser logs every response that is an error.
+    assert all("Failed to load resource" in error for error in errors), errors
+
+
+if __name__ == "__main__":
+    with sync_playwright() as playwright:
+        program, url, token = sys.argv[1:]
+        test(playwright.chromium.launch(executable_path=program), url, token)
