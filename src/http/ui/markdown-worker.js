@@ -10,7 +10,7 @@ const escape = (text) => text.replace(/[&<>"]/g, (it) => `&#${it.charCodeAt(0)};
 
 const DISPLAY_MATH = /^ {0,3}(?:\$\$((?:(?!\$\$)[^])+)\$\$|\\\[((?:(?!\\\])[^])+)\\\])[ \t]*(?:\n|$)/;
 /** Pandoc's rule for `$`, which leaves "$5 and $10" alone, and the padded `$ x $` that some models write. */
-const DOLLAR_MATH = /\$(?:(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\.|[^\s\\$`]))\$(?!\w)| (?!\d[\d.,]* \p{L}{2})((?:\\.|[^\\$`\n])+?) \$(?! ?\w*\d))/u;
+const DOLLAR_MATH = /\$(?:(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\.|[^\s\\$`]))\$(?=(?:th|s)\b|\W|$)| (?!\d[\d.,]* \p{L}{2})((?:\\.|[^\\$`\n])+?) \$(?! ?\w*\d))/u;
 /** In `\[1\]` or `\[sic\]`, the backslashes only escape brackets. */
 const INLINE_MATH = new RegExp(String.raw`^(?:\$\$([^]+?)\$\$|\\\[(?![\p{L}\d ,.]*\\\])([^]+?)\\\]|\\\(([^]+?)\\\)|${DOLLAR_MATH.source})`, "u");
 

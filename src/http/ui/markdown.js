@@ -112,9 +112,11 @@ async function renderPending() {
       pending.delete(root);
       if (!root.isConnected) continue;
       const began = performance.now();
-      const sections = sanitizer && await parse(text);
+      // A text that the worker failed on would fail again with each token that is added.
+      const isHopeless = root.classList.contains("plain") && text.startsWith(root.textContent);
+      const sections = sanitizer && !isHopeless && await parse(text);
       parseMs = performance.now() - began;
-      root.classList.toggle("plain", !sections);
+      root.classList.toggle("plain", !sections && text !== "");
       if (sections) await patch(root, sections);
       else root.textContent = text;
     }
