@@ -17,12 +17,17 @@ const SAMPLING = [
   ["max_tokens", "Maximum tokens", 1, null, 1],
   ["seed", "Seed", 0, Number.MAX_SAFE_INTEGER, 1],
 ];
+const TOOLS_POLL_MS = 3000;
 const REASONING_EFFORTS = ["none", "low", "medium", "high"];
 
 function ToolChoice({ chosen, setChosen }) {
   const [{ tools, error }, setTools] = useState({});
   useEffect(() => {
-    listTools().then((tools) => setTools({ tools }), (error) => setTools({ error }));
+    // An MCP server that is still starting lists no tools.
+    const fetchTools = () => listTools().then((tools) => setTools({ tools }), (error) => setTools({ error }));
+    const timer = setInterval(fetchTools, TOOLS_POLL_MS);
+    fetchTools();
+    return () => clearInterval(timer);
   }, []);
   const toggle = (name) => setChosen(chosen.includes(name) ? chosen.filter((it) => it !== name) : [...chosen, name]);
   const missing = tools ? chosen.filter((name) => !tools.some((it) => it.name === name)) : [];

@@ -88,6 +88,8 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
   const at = append(chat, { role: "assistant", text: "", parent, system, isRunning: true });
   try {
     const offered = mayUseTools && chosen.length > 0 ? (await listTools(signal)).filter(({ name }) => chosen.includes(name)) : [];
+    const missing = mayUseTools && chosen.find((name) => !offered.some((it) => it.name === name));
+    if (missing) throw new Error(`The tool ${missing} is not available now. Try again, or deselect it in the settings.`);
     const definitions = offered.map(({ name, description, inputSchema }) => ({ type: "function", function: { name, description, parameters: inputSchema } }));
     const tools = definitions.length > 0 ? definitions : undefined;
     changeMessage(chat, at, { tools });
