@@ -57,7 +57,7 @@ function App() {
   const status = html`<${Dot} state=${error?.status === 0 ? "bad" : COLOURS[health?.status] ?? ""} />${error?.status === 0 ? "unreachable" : health?.status}${findings.length > 0 && `, ${findings.length} to review`}`;
   return html`
     <header>
-      <a class="brand" href="#talk">bizra</a>
+      <a class="brand" href="./#talk">bizra</a>
       <nav aria-label="Views">
         ${allowed.filter((it) => it !== "health").map((it) => html`<a href="#${it}" aria-current=${it === view ? "page" : null}>${VIEWS[it].title}</a>`)}
       </nav>

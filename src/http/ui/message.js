@@ -30,7 +30,10 @@ function ToolCall({ call: { name, arguments: json, result, isError }, isRunning 
 function Sources({ sources, text }) {
   if (sources.length === 0) return html`<p class="quiet">Memory had nothing that matches this question.</p>`;
   const cited = new Set(text.match(/\[\d+(, *\d+)*\]/g)?.join().match(/\d+/g));
-  return html`<div class="sources" role="group" aria-label="Sources">${sources.map((source) => html`
+  // Sources of earlier questions stay in the prompt, and were listed under their own answers.
+  const latestTurn = Math.max(...sources.map((it) => it.turn));
+  const shown = sources.filter(({ number, turn }) => turn === latestTurn || cited.has(String(number)));
+  return html`<div class="sources" role="group" aria-label="Sources">${shown.map((source) => html`
     <${Disclosure} class="source" summary=${html`<span>[${source.number}] <bdi>${source.document ?? "Saved note"}</bdi>${cited.has(String(source.number)) ? "" : " (not cited)"}</span>`}>
       <p dir=${direction(source.text)}>${source.text}</p>
     <//>`)}

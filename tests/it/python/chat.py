@@ -200,6 +200,21 @@ def tools(page: Page) -> None:
     saved(page)
 
 
+def memory(page: Page, url: str, key: str) -> None:
+    """The Memory switch adds the key's documents to the question, and they are listed under the answer."""
+    document = {"name": "house.md", "text": "The boiler is serviced every May."}
+    added = page.request.post(f"{url}/api/v1/memory/documents", headers={"authorization": f"Bearer {key}"}, data=document)
+    assert added.ok, added.text()
+    new_chat(page)
+    expect(answered(page, "When is the boiler serviced?")).not_to_contain_text("May")
+    page.get_by_role("switch", name="Memory").click()
+    answer = answered(page, "When is the boiler serviced?")
+    sources = answer.get_by_label("Sources")
+    sources.get_by_text("[1] house.md", exact=True).click()
+    expect(sources).to_contain_text(document["text"])
+    assert document["text"] in saved_question(page, answer)["messages"][-1]["text"]
+
+
 def conversations(page: Page, other: Page) -> None:
     """Conversations follow the account to the browser `other`, and can be searched, renamed, exported and deleted."""
     new_chat(page)
@@ -280,6 +295,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     page.goto(owners_address)
     expect(page.get_by_role("alert")).to_contain_text("conversation not found")
     settings_and_versions(page)
+    memory(page, url, alice)
     conversations(page, phone)
 
     as_owner("DELETE", "/keys/alice")
