@@ -197,7 +197,7 @@ def test(browser: Browser, url: str, token: str) -> None:
 
 def save(browser: Browser, url: str, token: str, folder: Path) -> None:
     """Talks with a small model, which the node fetches, and makes two actors fail."""
-    page = opened(browser, url, [], viewport={"width": 1200, "height": 760})
+    page = opened(browser, url, [], viewport={"width": 1200, "height": 700})
 
     def picture(name: str) -> None:
         for scheme in ["light", "dark"]:
@@ -211,7 +211,7 @@ def save(browser: Browser, url: str, token: str, folder: Path) -> None:
     page.request.post(f"{url}/api/v1/models/pull", headers={"authorization": f"Bearer {token}"}, data={"name": MODEL})
     expect(page.locator(f"option[value='{MODEL}']")).to_be_attached(timeout=300_000)
     page.get_by_label("Model").select_option(MODEL)
-    for text in ["Write a haiku about the sea.", "Explain what a hash is.", "Write a Python function that reverses a string."]:
+    for text in ["Write a haiku about the sea.", "Explain what a hash is.", "Print the numbers 1 to 10 in Python."]:
         page.get_by_role("link", name="New chat").click()
         page.get_by_role("button", name="Settings").click()
         page.get_by_label("Temperature").fill("0")
