@@ -10,6 +10,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use crate::live::{self, SECOND};
 use crate::python;
 use crate::real_model::config_with_engine;
+use crate::support::tiny_bert;
 
 /// Finds an installed browser that the tests can drive.
 pub(crate) fn browser() -> Result<PathBuf, String> {
@@ -55,6 +56,7 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
     let url = BufReader::new(model.stdout.take().unwrap()).lines().next_line().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
+    tiny_bert::install(dir.path(), "embedder");
     config.inference.openai = vec![ModelServerConfig {
         name: "cloud".into(),
         url: url.unwrap(),

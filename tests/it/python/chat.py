@@ -1,6 +1,7 @@
 """The chat of the web UI in a browser, for the owner and for API keys.
 
-chat.py BROWSER URL TOKEN    needs a node with scripted_model.py as an external backend and mcp_peer.py as `sdk`
+chat.py BROWSER URL TOKEN    needs a node with scripted_model.py as an external backend and mcp_peer.py as `sdk`,
+                             and an embedding model
 """
 
 import json
