@@ -55,11 +55,12 @@ function App() {
     document.title = `${title} \u00b7 bizra`;
   }, [title]);
   const status = html`<${Dot} state=${error?.status === 0 ? "bad" : COLOURS[health?.status] ?? ""} />${error?.status === 0 ? "unreachable" : health?.status}${findings.length > 0 && `, ${findings.length} to review`}`;
+  // Without "./", accessibility checkers take a link that is scrolled out of the navigation for a broken skip link.
   return html`
     <header>
-      <a class="brand" href="./#talk">bizra</a>
+      <a class="brand" href="#talk">bizra</a>
       <nav aria-label="Views">
-        ${allowed.filter((it) => it !== "health").map((it) => html`<a href="#${it}" aria-current=${it === view ? "page" : null}>${VIEWS[it].title}</a>`)}
+        ${allowed.filter((it) => it !== "health").map((it) => html`<a href="./#${it}" aria-current=${it === view ? "page" : null}>${VIEWS[it].title}</a>`)}
       </nav>
       ${user?.isOwner
         ? html`<a class="status" href="#health" aria-current=${view === "health" ? "page" : null}>${status}</a>`
