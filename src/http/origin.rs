@@ -23,6 +23,8 @@ const PREFLIGHT_MAX_AGE_S: &str = "600";
 #[derive(Clone, Debug, Default)]
 pub struct OriginAllowlist {
     hosts: Vec<String>,
+    /// Host names that are allowed only over TLS.
+    tls_hosts: Vec<String>,
     origins: Vec<String>,
 }
 
@@ -75,15 +77,28 @@ impl OriginAllowlist {
         };
         Ok(Self {
             hosts: hosts.iter().map(host).collect::<Result<_, _>>()?,
+            tls_hosts: Vec::new(),
             origins: origins.iter().map(origin).collect::<Result<_, _>>()?,
         })
     }
 
-    /// Validates the request's `Host` against the allowlist and returns it.
+    /// Also allows the names `hosts`, but only over TLS. This is for names that others can rebind, as anybody on the LAN
+    /// can with mDNS: they cannot serve a page under the node's certificate.
+    #[must_use]
+    pub fn with_tls_hosts(self, hosts: Vec<String>) -> Self {
+        Self { tls_hosts: hosts, ..self }
+    }
+
+    /// Validates the request's `Host` against the allowlist and returns it. `is_tls` describes the connection.
     ///
     /// # Errors
     /// 400 unless there is exactly one well-formed `Host` (RFC 9112, section 3.2); 403 for an unknown name.
-    pub fn check_host(&self, uri: &Uri, headers: &HeaderMap) -> Result<Authority, ApiError> {
+    pub fn check_host(
+        &self,
+        uri: &Uri,
+        headers: &HeaderMap,
+        is_tls: bool,
+    ) -> Result<Authority, ApiError> {
         let mut hosts = headers.get_all(HOST).iter();
         let (Some(host), None) = (hosts.next(), hosts.next()) else {
             return Err(ApiError::bad_request("INVALID_HOST", "expected exactly one Host header"));
@@ -91,15 +106,17 @@ impl OriginAllowlist {
         let host: Authority = Authority::try_from(host.as_bytes())
             .map_err(|_| ApiError::bad_request("INVALID_HOST", "invalid Host header"))?;
         // An absolute-form request target takes precedence over `Host`, so both must be allowed.
-        let are_known = self.is_allowed_host(&host)
-            && uri.authority().is_none_or(|it| self.is_allowed_host(it));
+        let are_known = self.is_allowed_host(&host, is_tls)
+            && uri.authority().is_none_or(|it| self.is_allowed_host(it, is_tls));
         if are_known {
             return Ok(host);
         }
-        Err(ApiError::forbidden(
-            "HOST_FORBIDDEN",
-            "host name not allowed; add it to http.hosts in node.toml",
-        ))
+        let error = if !is_tls && self.requires_tls(&host) {
+            "this host name is allowed only over TLS; use https://, or http://localhost"
+        } else {
+            "host name not allowed; add it to http.hosts in node.toml"
+        };
+        Err(ApiError::forbidden("HOST_FORBIDDEN", error))
     }
 
     /// Validates the request's `Origin`, if it has one.
@@ -123,7 +140,8 @@ impl OriginAllowlist {
             (None, _) => Ok(own),
             (Some(origin), None) => {
                 let Ok(text) = origin.to_str() else { return refused() };
-                if authority_of(text).as_ref() == Some(host) {
+                let is_own_scheme = text.starts_with("https://") || !self.requires_tls(host);
+                if is_own_scheme && authority_of(text).as_ref() == Some(host) {
                     return Ok(own);
                 }
                 let text = text.to_ascii_lowercase();
@@ -139,7 +157,12 @@ impl OriginAllowlist {
         }
     }
 
-    fn is_allowed_host(&self, authority: &Authority) -> bool {
+    fn requires_tls(&self, authority: &Authority) -> bool {
+        let is_named = |known: &String| known.eq_ignore_ascii_case(authority.host());
+        self.tls_hosts.iter().any(is_named) && !self.hosts.iter().any(is_named)
+    }
+
+    fn is_allowed_host(&self, authority: &Authority, is_tls: bool) -> bool {
         let host = authority.host();
         // `Authority` also accepts userinfo and invalid ports.
         let (user, port) =
@@ -153,6 +176,7 @@ impl OriginAllowlist {
         is_address
             || host.eq_ignore_ascii_case("localhost")
             || self.hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
+            || (is_tls && self.requires_tls(authority))
     }
 }
 
@@ -239,7 +263,7 @@ mod tests {
     }
 
     fn host_status(host: &[u8]) -> u16 {
-        let checked = origins().check_host(&Uri::from_static("/x"), &headers(host, None));
+        let checked = origins().check_host(&Uri::from_static("/x"), &headers(host, None), false);
         checked.map_or_else(|error| error.status().as_u16(), |_| 200)
     }
 
@@ -290,19 +314,39 @@ mod tests {
     }
 
     #[test]
+    fn a_detected_name_needs_tls_unless_it_is_configured() {
+        let list =
+            origins().with_tls_hosts(vec!["gpu.local".to_owned(), "node.example".to_owned()]);
+        for (host, origin, is_tls, is_allowed) in [
+            ("GPU.local:3001", None, true, true),
+            ("GPU.local:3001", None, false, false),
+            ("gpu.local:3001", Some("https://gpu.local:3001"), true, true),
+            ("gpu.local:3001", Some("http://gpu.local:3001"), true, false),
+            ("node.example", Some("http://node.example"), false, true),
+            ("evil.local", None, true, false),
+        ] {
+            let fields = headers(host.as_bytes(), origin.map(str::as_bytes));
+            let checked = list.check_host(&Uri::from_static("/"), &fields, is_tls);
+            let checked = checked.and_then(|it| list.check_origin(&it, &fields));
+            assert_eq!(checked.is_ok(), is_allowed, "{host} {origin:?} {is_tls}");
+        }
+    }
+
+    #[test]
     fn a_request_names_one_host() {
-        let none = origins().check_host(&Uri::from_static("/"), &HeaderMap::new()).unwrap_err();
+        let none =
+            origins().check_host(&Uri::from_static("/"), &HeaderMap::new(), false).unwrap_err();
         assert_eq!(none.status(), StatusCode::BAD_REQUEST);
         let mut two = headers(b"localhost", None);
         two.append(HOST, HeaderValue::from_static("localhost"));
-        let two = origins().check_host(&Uri::from_static("/"), &two).unwrap_err();
+        let two = origins().check_host(&Uri::from_static("/"), &two, false).unwrap_err();
         assert_eq!(two.status(), StatusCode::BAD_REQUEST);
     }
 
     #[test]
     fn the_target_may_not_name_another_host_than_the_field() {
         let local = headers(b"localhost:3001", None);
-        let check = |uri| origins().check_host(&Uri::from_static(uri), &local).is_ok();
+        let check = |uri| origins().check_host(&Uri::from_static(uri), &local, false).is_ok();
         assert!(check("http://127.0.0.1:3001/api/v1/health"));
         assert!(!check("http://evil.example/api/v1/health"));
     }
@@ -311,7 +355,7 @@ mod tests {
     fn pages_of_the_node_and_of_configured_origins_may_call() {
         let check = |origin: Option<&[u8]>| {
             let headers = headers(b"localhost:3001", origin);
-            let host = origins().check_host(&Uri::from_static("/"), &headers).unwrap();
+            let host = origins().check_host(&Uri::from_static("/"), &headers, false).unwrap();
             origins().check_origin(&host, &headers).ok()
         };
         assert_eq!(check(None), Some(AllowedOrigin::SameOrigin { varies: true }));

@@ -26,7 +26,7 @@ use crate::http::error_shape::ErrorFormat;
 use crate::http::origin::AllowedOrigin;
 use crate::http::request_id::{RequestId, X_REQUEST_ID};
 use crate::http::router::{AccessClass, RateLimitClass, route_of};
-use crate::http::server::PeerAddr;
+use crate::http::server::{PeerAddr, TlsConnection};
 use crate::metrics::{GaugeGuard, HttpLabels, Metrics};
 use crate::trace;
 
@@ -123,7 +123,8 @@ async fn validate_and_dispatch_request(
     next: Next,
 ) -> Response {
     let headers = request.headers();
-    let caller = app.origins.check_host(request.uri(), headers).and_then(|host| {
+    let is_tls = request.extensions().get::<TlsConnection>().is_some();
+    let caller = app.origins.check_host(request.uri(), headers, is_tls).and_then(|host| {
         let caller = app.origins.check_origin(&host, headers)?;
         check_header_size(headers, app.limits.header_bytes_max)?;
         Ok(caller)

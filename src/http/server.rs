@@ -76,6 +76,10 @@ pub enum PlainHttpPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerAddr(pub SocketAddr);
 
+/// Request extension that marks a request that arrived over TLS.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TlsConnection;
+
 /// Permit for one open connection, shared with each of its requests.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionPermit(Arc<ConnectionPermitInner>);
@@ -334,7 +338,7 @@ impl ServerInner {
         let (app, limits) = (self.app.clone(), &self.limits);
         let serving: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>> = match self.tls.get()
         {
-            None => Box::pin(serve_http_connection(stream, peer, app, limits, place)),
+            None => Box::pin(serve_http_connection(stream, peer, None, app, limits, place)),
             Some((tls, plain)) => {
                 let (acceptor, plain, limits) = (tls.acceptor(), *plain, limits.clone());
                 Box::pin(async move {
@@ -345,16 +349,15 @@ impl ServerInner {
                             return Ok(());
                         };
                         if first != [TLS_HANDSHAKE] {
-                            let app = match peer.0.ip().to_canonical().is_loopback() {
-                                true => app,
-                                false => Router::new().fallback(refer_to_https),
-                            };
-                            return serve_http_connection(stream, peer, app, &limits, place).await;
+                            let app = plain_http_router(peer, app);
+                            return serve_http_connection(stream, peer, None, app, &limits, place)
+                                .await;
                         }
                     }
                     match timeout_at(deadline, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => {
-                            serve_http_connection(stream, peer, app, &limits, place).await
+                            let tls = Some(TlsConnection);
+                            serve_http_connection(stream, peer, tls, app, &limits, place).await
                         }
                         Ok(Err(error)) => {
                             tracing::debug!(peer = %peer.0, %error, "TLS handshake failed");
@@ -379,6 +382,15 @@ impl ServerInner {
             let _ = stream.try_write(TOO_MANY_CONNECTIONS);
         }
         self.metrics.record_connection_refused();
+    }
+}
+
+/// Selects the router for a plain HTTP connection under [`PlainHttpPolicy::ServeLoopback`].
+fn plain_http_router(peer: PeerAddr, app: Router) -> Router {
+    if peer.0.ip().to_canonical().is_loopback() {
+        app
+    } else {
+        Router::new().fallback(refer_to_https)
     }
 }
 
@@ -409,6 +421,7 @@ fn is_per_connection_accept_error(error: &io::Error) -> bool {
 fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     peer: PeerAddr,
+    tls: Option<TlsConnection>,
     app: Router,
     limits: &HttpLimits,
     permit: ConnectionPermit,
@@ -421,7 +434,7 @@ fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let begins = Arc::clone(&has_begun);
     let service = hyper::service::service_fn(move |request| {
         begins.store(true, Ordering::Release);
-        app.clone().oneshot(attach_connection_info(request, peer, &permit))
+        app.clone().oneshot(attach_connection_info(request, peer, tls, &permit))
     });
     async move {
         let mut builder = http1::Builder::new();
@@ -460,6 +473,7 @@ fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 fn attach_connection_info(
     request: Request<Incoming>,
     peer: PeerAddr,
+    tls: Option<TlsConnection>,
     permit: &ConnectionPermit,
 ) -> Request<Body> {
     // With `Expect: 100-continue`, the client sends no body for a rejected request, so there is none to discard.
@@ -469,6 +483,9 @@ fn attach_connection_info(
         request = request.map(|body| Body::new(DrainOnDropBody(body)));
     }
     request.extensions_mut().insert(peer);
+    if let Some(tls) = tls {
+        request.extensions_mut().insert(tls);
+    }
     request.extensions_mut().insert(permit.clone());
     request
 }
@@ -527,6 +544,22 @@ impl fmt::Display for ErrorChain<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn plain_http_is_served_only_to_loopback() {
+        for (peer, path, status) in [
+            ("127.0.0.1:1", "/v1/models", StatusCode::OK),
+            ("[::ffff:127.0.0.1]:1", "/", StatusCode::OK),
+            ("192.0.2.7:1", "/v1/models", StatusCode::BAD_REQUEST),
+            ("192.0.2.7:1", "/", StatusCode::TEMPORARY_REDIRECT),
+        ] {
+            let app: Router = Router::new().fallback(|| async { StatusCode::OK });
+            let app = plain_http_router(PeerAddr(peer.parse().unwrap()), app);
+            let request = Request::builder().uri(path).header(HOST, "gpu.local:3001");
+            let response = app.oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), status, "{peer} {path}");
+        }
+    }
 
     #[tokio::test]
     async fn an_accept_loop_that_ended_is_noticed() {

@@ -50,8 +50,9 @@ impl BoundListener {
     ) -> Result<Self, StartError> {
         let token = token::read_or_create_token(&config.node.data_dir)?;
         let lan = config.http.lan.then(|| LanNames::detect(&config.http));
-        let hosts = [&config.http.hosts[..], lan.as_ref().map_or(&[], |it| &it.hosts)].concat();
-        let origins = OriginAllowlist::new(&hosts, &config.http.origins)?;
+        let lan_hosts = lan.as_ref().map(|it| it.hosts.clone()).unwrap_or_default();
+        let origins = OriginAllowlist::new(&config.http.hosts, &config.http.origins)?
+            .with_tls_hosts(lan_hosts);
         let self_signed = lan.as_ref().filter(|_| tls.is_none());
         let self_signed = self_signed.map(|it| LanCertificate::new(&config.node.data_dir, it));
         if let Some(certificate) = &self_signed {

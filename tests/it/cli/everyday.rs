@@ -111,8 +111,13 @@ async fn the_lan_needs_tls_and_a_key_and_this_machine_neither() {
     assert_eq!(status(format!("{local}/models"), "").await, 200);
     let by_name = local.replace("http://127.0.0.1", &format!("https://{name}"));
     assert_eq!(status(format!("{by_name}/models"), &key).await, 200);
+    let rebound = by_name.replace("https:", "http:");
+    assert_eq!(status(format!("{rebound}/models"), &key).await, 403);
+    let forwarded = client.get(format!("{by_name}/models")).header("x-forwarded-for", "192.0.2.7");
+    assert_eq!(forwarded.send().await.unwrap().status().as_u16(), 401);
 
-    // A connection to the machine's own network address does not come from loopback. Without a network, there is none.
+    // A connection to the machine's own network address does not come from loopback. Without a network there is none,
+    // so the unit test `plain_http_is_served_only_to_loopback` checks the same rule with made-up peers.
     let remote = labelled(&messages, "Network");
     if !remote.contains(".local") {
         assert_eq!(status(format!("{remote}/v1/models"), "").await, 401);
