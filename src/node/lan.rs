@@ -3,6 +3,7 @@
 //! Clients trust this exact certificate, so every replacement makes each of them trust it anew. It is therefore kept
 //! until it nears its expiry or lacks a name, and a new one retains the addresses of the old one.
 
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use rustls::pki_types::DnsName;
 use tracing::warn;
 use x509_parser::extensions::GeneralName;
 
-use crate::http::tls::ReloadableTlsConfig;
+use crate::http::tls::{ReloadableTlsConfig, TlsError};
 use crate::node::StartError;
 
 const CERTIFICATE_FILE: &str = "lan-cert.pem";
@@ -102,13 +103,28 @@ impl LanCertificate {
         Ok(ReloadableTlsConfig::load(&self.path(), &self.data_dir.join(KEY_FILE))?)
     }
 
-    /// Creates or replaces the certificate unless it is usable at `now_s` (Unix seconds), and returns whether it did.
-    /// The caller must hold the data directory lock.
+    /// Creates or replaces the certificate if it or its key is missing, they do not match, it lacks a name, or it nears
+    /// its expiry at `now_s` (Unix seconds). Returns whether it did. The caller must hold the data directory lock.
+    ///
+    /// # Errors
+    /// Any other failure to load the files, which are then left as they are, or a failure to write them.
     pub(super) fn renew_if_needed(&self, now_s: u64) -> Result<bool, StartError> {
-        let old = self.load().ok().and_then(|tls| CertificateScope::parse(&tls.certificate()));
+        let old = match self.load() {
+            Ok(tls) => CertificateScope::parse(&tls.certificate()),
+            Err(StartError::Tls(TlsError::Unusable { .. })) => None,
+            Err(StartError::Tls(TlsError::File { source, .. }))
+                if source.kind() == ErrorKind::NotFound =>
+            {
+                None
+            }
+            Err(error) => return Err(error),
+        };
+        if old.as_ref().is_some_and(|it| now_s < it.not_before_s) {
+            let file = self.path();
+            warn!(file = %file.display(), "the TLS certificate is not valid yet; correct the clock, or delete the file and restart");
+        }
         let reason = match &old {
-            None => "it is unreadable, or its key is missing or not private".to_owned(),
-            Some(old) if now_s < old.not_before_s => "it is not valid yet".to_owned(),
+            None => "it has no matching key, or no names".to_owned(),
             Some(old) if now_s + RENEWAL_S > old.not_after_s => "it expires soon".to_owned(),
             Some(old) => match self.names.iter().find(|name| !old.names.contains(name)) {
                 Some(name) => format!("it is not valid for {name}"),
@@ -192,7 +208,7 @@ mod tests {
     fn the_certificate_is_kept_until_a_month_before_its_expiry() {
         let dir = tempfile::tempdir().unwrap();
         let home = certificate(dir.path(), "192.168.1.5");
-        for (days, is_renewed) in [(0, true), (0, false), (788, false), (790, true), (0, true)] {
+        for (days, is_renewed) in [(0, true), (0, false), (788, false), (790, true), (0, false)] {
             assert_eq!(home.renew_if_needed(NOW_S + days * DAY_S).unwrap(), is_renewed, "{days}");
         }
     }
@@ -206,6 +222,19 @@ mod tests {
             let renewed = certificate(dir.path(), address).renew_if_needed(NOW_S);
             assert_eq!(renewed.unwrap(), is_renewed, "{address}");
         }
+    }
+
+    #[test]
+    fn a_key_with_wrong_permissions_is_reported_and_kept() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let dir = tempfile::tempdir().unwrap();
+        let home = certificate(dir.path(), "192.168.1.5");
+        home.renew_if_needed(NOW_S).unwrap();
+        let (key, before) = (dir.path().join(KEY_FILE), std::fs::read(home.path()).unwrap());
+        std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(home.renew_if_needed(NOW_S).unwrap_err().to_string().contains("chmod 600"));
+        assert_eq!(std::fs::read(home.path()).unwrap(), before);
     }
 
     #[test]
