@@ -96,11 +96,14 @@ pub(super) enum Command {
         /// Model name
         model: String,
     },
-    /// Unload models from memory; without a model, shut down the node on this machine
+    /// Unload models from memory; with --node, shut down the node on this machine
     Stop {
         /// Model names, as shown by bizra ps
         #[arg(value_name = "MODEL", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         models: Vec<String>,
+        /// Shut down the node on this machine, for all of its users
+        #[arg(long, conflicts_with = "models")]
+        node: bool,
     },
     /// Unload models and delete their files
     Rm {

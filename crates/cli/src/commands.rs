@@ -70,8 +70,12 @@ async fn dispatch(
         Command::List => everyday::list(target, output).await,
         Command::Ps => everyday::list_loaded(target, output).await,
         Command::Show { model } => everyday::show_model(&model, target, output).await,
-        Command::Stop { models } if models.is_empty() => serve::stop_node(target, output).await,
-        Command::Stop { models } => everyday::stop_models(&models, target, output).await,
+        Command::Stop { node: true, .. } => serve::stop_node(target, output).await,
+        Command::Stop { models, .. } if models.is_empty() => {
+            let text = "name the model to unload (bizra ps lists them), or shut down the node with: bizra stop --node";
+            Err(CliError::Usage(text.to_owned()))
+        }
+        Command::Stop { models, .. } => everyday::stop_models(&models, target, output).await,
         Command::Rm { models, force } => {
             everyday::remove_models(&models, force, target, output).await
         }

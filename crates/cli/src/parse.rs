@@ -17,7 +17,7 @@ Everyday commands:
   list    List the models that you can run
   ps      List the models that are loaded in memory
   show    Show the details of a model
-  stop    Unload a model; without a model, stop the node
+  stop    Unload a model; --node stops the node itself
   rm      Delete a model
   launch  Start a coding agent on the node's models
   keys    Manage API keys and their quotas

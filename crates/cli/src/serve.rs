@@ -1,4 +1,4 @@
-//! Starts and stops a node on this machine: `bizra serve`, `bizra stop`, and the temporary node of `bizra run`.
+//! Starts and stops a node on this machine: `bizra serve`, `bizra stop --node`, and the temporary node of `bizra run`.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -53,7 +53,7 @@ pub(super) async fn stop_node(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if target.url.is_some() {
-        let text = "a node can be stopped only on its own machine, without --url; to unload a model, name it";
+        let text = "a node can be stopped only on its own machine, without --url";
         return Err(CliError::Usage(text.to_owned()));
     }
     let config = target.config()?;

@@ -70,17 +70,19 @@ async fn a_model_is_listed_loaded_stopped_and_removed() {
         assert!(code == 1 && errors.contains("absent"), "{command}: {errors}");
     }
     assert_eq!(ask(dir, &["stop", ""]).await.0, 2, "an unset variable does not stop the node");
+    let (code, _, errors) = ask(dir, &["stop"]).await;
+    assert!(code == 2 && errors.contains("bizra stop --node"), "{errors}");
 
     out(&["run", "tiny", ""]).await;
     assert_eq!(out(&["rm", "tiny:latest"]).await, "Deleted tiny.\n");
-    assert_eq!(out(&["stop"]).await, "The node has stopped.\n");
+    assert_eq!(out(&["stop", "--node"]).await, "The node has stopped.\n");
     assert_eq!(ask(dir, &["ps"]).await.0, 3);
     assert!(node.wait().await.unwrap().success());
     assert!(!out(&["list"]).await.contains("tiny"));
 
     // This process holds the lock now, and must not be signalled.
     let _lock = bizra_store::lock::DirLock::acquire(dir).unwrap();
-    assert!(ask(dir, &["stop"]).await.2.contains("another program"));
+    assert!(ask(dir, &["stop", "--node"]).await.2.contains("another program"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -127,7 +129,7 @@ async fn the_lan_needs_tls_and_a_key_and_this_machine_neither() {
         assert_eq!(status(plain, "").await, 307);
     }
 
-    json(dir, &["stop"]).await;
+    json(dir, &["stop", "--node"]).await;
     let (_node, messages) = serve(dir, &["--lan"], "keys create").await;
     assert_eq!(labelled(&messages, "SHA-256"), fingerprint, "the certificate is kept");
 }
