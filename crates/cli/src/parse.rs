@@ -44,8 +44,10 @@ const MOVED_TO_FEDERATION: [&str; 9] =
 /// # Errors
 /// Returns the usage error, or the help or version text to print.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Result<BizraArgs, clap::Error> {
-    if let Some(at) = command_index(&args)
-        && MOVED_TO_FEDERATION.iter().any(|name| args[at] == *name)
+    // In `bizra help vote`, the name follows `help`.
+    let name_index = command_index(&args).map(|at| at + usize::from(args[at] == "help"));
+    if let Some(at) = name_index
+        && args.get(at).is_some_and(|arg| MOVED_TO_FEDERATION.iter().any(|name| *arg == *name))
     {
         args.insert(at, "federation".into());
     }
@@ -108,6 +110,10 @@ mod tests {
             let moved = parse_line(&format!("bizra --data-dir leave federation {line} --json"));
             let former = parse_line(&format!("bizra --data-dir leave {line} --json"));
             assert_eq!(former.unwrap(), moved.unwrap());
+        }
+        for name in MOVED_TO_FEDERATION {
+            let moved = parse_line(&format!("bizra help federation {name}"));
+            assert_eq!(parse_line(&format!("bizra help {name}")), moved);
         }
         for typo in ["bizra rem x", "bizra remov x", "bizra rmm x"] {
             assert!(!parse_line(typo).unwrap_err().contains("remove"), "{typo}");
