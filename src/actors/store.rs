@@ -1,12 +1,15 @@
 //! Actor that supervises the store's writer thread. Writes go directly to the writer's queue, which survives actor
 //! restarts, so they wait during a restart and none is lost. It also serves the saved conversations.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bizra_api::conversations::SavedConversation;
 use bizra_os::clock;
 use bizra_store::{Store, WriterThread};
-use tokio::sync::Mutex;
+use futures_util::future::OptionFuture;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio_util::sync::CancellationToken;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::store::StoreMsg;
@@ -25,8 +28,30 @@ pub struct StoreActor {
 #[derive(Debug)]
 pub struct StoreState {
     writer: WriterThread,
-    /// Held during a search, which reads all of an account's conversations, so that searches use at most one core.
-    searches: Arc<Mutex<()>>,
+    searches: SearchQueue,
+}
+
+/// Queue of conversation searches. A search reads all of an account's conversations, so only one runs at a time, and
+/// accounts take turns.
+#[derive(Debug, Default)]
+struct SearchQueue {
+    /// Held during a search. Tokio's mutex is granted in the order of arrival.
+    running: Arc<Mutex<()>>,
+    /// Held by the one search of each account that runs or waits for `running`.
+    by_account: HashMap<String, Arc<Mutex<()>>>,
+}
+
+impl SearchQueue {
+    /// Returns a future that waits for the turn of a search of `account`. The turn lasts until its output is dropped.
+    fn turn(
+        &mut self,
+        account: String,
+    ) -> impl Future<Output = [OwnedMutexGuard<()>; 2]> + Send + use<> {
+        self.by_account.retain(|_, lock| Arc::strong_count(lock) > 1);
+        let own = Arc::clone(self.by_account.entry(account).or_default());
+        let running = Arc::clone(&self.running);
+        async move { [own.lock_owned().await, running.lock_owned().await] }
+    }
 }
 
 impl Actor for StoreActor {
@@ -36,7 +61,7 @@ impl Actor for StoreActor {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<StoreState, ActorError> {
-        Ok(StoreState { writer: self.store.restart_writer()?, searches: Arc::default() })
+        Ok(StoreState { writer: self.store.restart_writer()?, searches: SearchQueue::default() })
     }
 
     async fn handle(
@@ -49,13 +74,18 @@ impl Actor for StoreActor {
         match message {
             // With `spawn_reply`, a slow read is no reason to restart this critical actor.
             StoreMsg::ListConversations { owners, search, reply } => {
-                let searches = Arc::clone(&state.searches);
+                let account = owners.first().cloned().unwrap_or_default();
+                let turn = (!search.trim().is_empty()).then(|| state.searches.turn(account));
+                let deadline = context.deadline();
                 context.spawn_reply(reply, async move {
-                    let turn =
-                        if search.is_empty() { None } else { Some(searches.lock_owned().await) };
+                    let turn = OptionFuture::from(turn).await;
+                    // The thread outlives this future, which is dropped when the caller leaves.
+                    let abandoned = CancellationToken::new();
+                    let _cancel_on_drop = abandoned.clone().drop_guard();
                     let list = move |store: &Store| {
                         let _turn = turn;
-                        Ok(store.list_conversations(&owners, &search))
+                        let is_cancelled = || abandoned.is_cancelled() || deadline.is_expired();
+                        Ok(store.list_conversations(&owners, &search, is_cancelled))
                     };
                     store.run_blocking(list).await?
                 })
@@ -88,5 +118,24 @@ impl Actor for StoreActor {
             return Err("store writer thread exited".into());
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_search_waits_for_only_one_search_of_another_account() {
+        let mut queue = SearchQueue::default();
+        let running = queue.turn("alice".to_owned()).await;
+        let mut alice = Box::pin(queue.turn("alice".to_owned()));
+        let mut bob = Box::pin(queue.turn("bob".to_owned()));
+        assert!(alice.as_mut().now_or_never().is_none() && bob.as_mut().now_or_never().is_none());
+        drop(running);
+        assert!(alice.as_mut().now_or_never().is_none());
+        assert!(bob.as_mut().now_or_never().is_some());
     }
 }

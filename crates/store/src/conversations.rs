@@ -46,20 +46,25 @@ impl Store {
     /// Lists the conversations that match `search` (all if it is blank), most recently saved first. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`ConversationError::Disabled`] or [`ConversationError::Unavailable`].
+    /// [`ConversationError::Disabled`], or [`ConversationError::Unavailable`], also if `is_cancelled` returns true, which
+    /// is called before each conversation.
     pub fn list_conversations(
         &self,
         owners: &[String],
         search: &str,
+        is_cancelled: impl Fn() -> bool,
     ) -> Result<Vec<ConversationSummary>, ConversationError> {
         self.check_conversations_enabled()?;
-        Ok(self.read(|read| {
+        let listed = self.read(|read| {
             let mut found = Vec::new();
             let Some(table) = missing_table_as_none(read.open_table(SUMMARIES))? else {
-                return Ok(found);
+                return Ok(Some(found));
             };
             for owner in owners {
                 for summary in read_summaries(&table, owner)? {
+                    if is_cancelled() {
+                        return Ok(None);
+                    }
                     if search.trim().is_empty()
                         || read_content(read, owner, &summary.id)?.matches(search)
                     {
@@ -68,8 +73,9 @@ impl Store {
                 }
             }
             found.sort_by_key(|it| std::cmp::Reverse(it.updated_ms));
-            Ok(found)
-        })?)
+            Ok(Some(found))
+        })?;
+        listed.ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
     }
 
     /// Returns the revision and content of a conversation. Blocks on disk I/O.
