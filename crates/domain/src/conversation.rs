@@ -12,6 +12,9 @@ use utoipa::openapi::Ref;
 pub const CONVERSATIONS_MAX: usize = 1000;
 /// Maximum size of one conversation as JSON, images included.
 pub const CONVERSATION_BYTES_MAX: usize = 8 << 20;
+/// Maximum number of messages and of JSON values in the metadata of one conversation. Each takes about 100 bytes once
+/// parsed, however short its text.
+pub const CONVERSATION_VALUES_MAX: usize = 100_000;
 /// Maximum total size of an account's conversations as JSON.
 pub const ACCOUNT_BYTES_MAX: usize = 128 << 20;
 /// Maximum length of a title, in characters.
@@ -87,8 +90,8 @@ pub enum ConversationError {
     /// The title exceeds [`TITLE_CHARS_MAX`].
     #[error("the title must have at most {TITLE_CHARS_MAX} characters")]
     TitleTooLong,
-    /// The content exceeds [`CONVERSATION_BYTES_MAX`].
-    #[error("the conversation is larger than {} MiB; start a new one", CONVERSATION_BYTES_MAX >> 20)]
+    /// The content exceeds [`CONVERSATION_BYTES_MAX`] or [`CONVERSATION_VALUES_MAX`].
+    #[error("the conversation has more than {} MiB or {CONVERSATION_VALUES_MAX} JSON values; start a new one", CONVERSATION_BYTES_MAX >> 20)]
     TooLarge,
     /// The account has reached [`CONVERSATIONS_MAX`] or [`ACCOUNT_BYTES_MAX`].
     #[error(
@@ -131,7 +134,27 @@ impl ConversationSummary {
     }
 }
 
+/// Counts `value` and all values nested in it.
+fn count_values(value: &Value) -> usize {
+    let nested: usize = match value {
+        Value::Array(items) => items.iter().map(count_values).sum(),
+        Value::Object(fields) => fields.values().map(count_values).sum(),
+        _ => 0,
+    };
+    nested + 1
+}
+
 impl ConversationContent {
+    /// Checks that reading this content back takes a bounded amount of memory.
+    ///
+    /// # Errors
+    /// [`ConversationError::TooLarge`] above [`CONVERSATION_VALUES_MAX`].
+    pub fn check_value_count(&self) -> Result<(), ConversationError> {
+        let metadata = self.messages.iter().map(|it| &it.metadata).chain([&self.metadata]);
+        let count: usize = metadata.map(count_values).sum();
+        if count > CONVERSATION_VALUES_MAX { Err(ConversationError::TooLarge) } else { Ok(()) }
+    }
+
     /// Whether every word of `query` occurs in the title or in a message, ignoring case.
     pub fn matches(&self, query: &str) -> bool {
         let texts = self.messages.iter().map(|it| &it.text).chain([&self.title]);

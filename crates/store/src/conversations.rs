@@ -110,6 +110,7 @@ impl Store {
         now_ms: i64,
     ) -> Result<ConversationSummary, ConversationError> {
         self.check_conversations_enabled()?;
+        content.check_value_count()?;
         let json = to_json(content);
         let summary = ConversationSummary {
             id: id.clone(),

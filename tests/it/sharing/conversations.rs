@@ -69,6 +69,9 @@ async fn conversations_are_searched_bounded_and_never_overwritten_unnoticed() {
 
     let too_large = json!([{ "role": "user", "text": "a".repeat(8 << 20) }]);
     assert_eq!(save(&alice, "large", 0, too_large).await.0, 413);
+    let zeros = vec![0_u8; 100_000];
+    let too_many_values = json!([{ "role": "user", "text": "", "metadata": { "zeros": zeros } }]);
+    assert_eq!(save(&alice, "zeros", 0, too_many_values).await.0, 413);
     assert_eq!(alice.delete("/conversations/long").await.unwrap().0, 200);
     assert_eq!(ids(&alice, "").await, ["bread"]);
 }
