@@ -14,7 +14,11 @@ const DOLLAR_MATH = /\$(?:(?![\s$])((?:\\.|[^\\$`\n])*?(?:\\.|[^\s\\$`]))\$(?=(?
 /** In `\[1\]` or `\[sic\]`, the backslashes only escape brackets. */
 const INLINE_MATH = new RegExp(String.raw`^(?:\$\$([^]+?)\$\$|\\\[(?![\p{L}\d ,.]*\\\])([^]+?)\\\]|\\\(([^]+?)\\\)|${DOLLAR_MATH.source})`, "u");
 
+/** Maximum table cells in a text. Short rows are padded, so a few kilobytes could otherwise make a million. */
+const TABLE_CELLS_MAX = 20_000;
+
 let hasMath = false;
+let cellCount = 0;
 
 function mathToken(type, match, isDisplay) {
   hasMath = true;
@@ -54,6 +58,12 @@ const marked = new Marked({
     tag(source) {
       const [raw] = /^<(br ?\/?|\/?(sub|sup|kbd))>/i.exec(source) ?? [];
       return raw && { type: "html", raw, text: raw };
+    },
+    table(source) {
+      const [, , delimiters = "", rows = ""] = this.rules.block.table.exec(source) ?? [];
+      cellCount += (delimiters.match(/-+/g)?.length ?? 0) * rows.split("\n").length;
+      if (cellCount > TABLE_CELLS_MAX) throw new RangeError("too many table cells");
+      return false;
     },
     // A line with only "=" in a formula does not underline a heading.
     lheading: (source) => (/\$\$|\\\[/.test(firstBlock(source)) ? undefined : false),
@@ -212,6 +222,7 @@ let cache = new Map();
 
 async function render(text) {
   hasMath = false;
+  cellCount = 0;
   const tokens = marked.lexer(text);
   // Without these libraries, formulas and code are still readable as plain text.
   await Promise.allSettled([hasMath && import("./katex.js"), /```|~~~/.test(text) && import("./prism.js")]);
@@ -228,5 +239,5 @@ async function render(text) {
 }
 
 self.Prism = { manual: true, disableWorkerMessageHandler: true };
-// Thousands of nested blocks overflow the stack; null makes the page show the plain text.
+// Thousands of nested blocks overflow the stack, and huge tables are refused; null makes the page show the plain text.
 self.onmessage = async ({ data }) => self.postMessage(await render(data).catch(() => null));

@@ -134,6 +134,8 @@ def hostile_output(page: Page) -> None:
     links = answer.locator("[href]").evaluate_all("all => all.map((it) => [it.href.slice(0, 6), it.rel])")
     assert links and all(link == ["https:", "noopener noreferrer"] for link in links), links
     assert "hacked" not in page.title()
+    padded_table = "|a" * 200 + "|\n" + "|-" * 200 + "|\n" + "b\n" * 200
+    expect(answered(page, padded_table).locator(".markdown.plain")).to_contain_text("|a|a|")
 
 
 def settings_and_versions(page: Page) -> None:
