@@ -6,6 +6,11 @@ import { NodeError, act, events } from "./node.js";
 const TOOL_ROUNDS_MAX = 8;
 /** Interval at which streamed text is shown. */
 const UPDATE_INTERVAL_MS = 30;
+/** Codes of the errors that the content of a message causes, and would cause again. */
+const REJECTION_CODES = ["CONSTITUTION_VIOLATION", "context_length_exceeded", "BODY_TOO_LARGE"];
+
+/** Whether `error` is about the messages themselves, as is an image for a model without vision. */
+const isRejection = (error) => REJECTION_CODES.includes(error.code) || /^(messages|images)/.test(error.body?.error?.param ?? "");
 
 async function callMcp(method, params, signal) {
   const { result, error } = await (await act("POST", "/api/v1/mcp", { jsonrpc: "2.0", id: 1, method, params }, signal)).json();
@@ -36,8 +41,14 @@ export function promptOf(messages, at) {
   const { parent, system, tools } = messages[at];
   const history = branch(messages, parent).map((index) => messages[index]);
   // A rejected message would be rejected again as part of the next request's history.
-  const accepted = history.filter(({ role, error }, index) => !error && !(role === "user" && history[index + 1]?.error));
-  return { messages: [...(system ? [{ role: "system", content: system }] : []), ...accepted.flatMap(toRequestMessages)], tools };
+  const accepted = history.filter(({ role, error }, index) => !error && !(role === "user" && history[index + 1]?.isRejected));
+  const turns = [];
+  for (const message of accepted.filter((it) => toRequestMessages(it).length > 0)) {
+    // Some chat templates refuse two user messages in a row, so an unanswered question joins the next one.
+    const parts = message.role === "user" && turns.at(-1)?.role === "user" && [turns.pop(), message];
+    turns.push(parts ? { role: "user", text: parts.map((it) => it.text).filter(Boolean).join("\n\n"), images: parts.flatMap((it) => it.images ?? []) } : message);
+  }
+  return { messages: [...(system ? [{ role: "system", content: system }] : []), ...turns.flatMap(toRequestMessages)], tools };
 }
 
 /** Streams a completion into the message `at`. */
@@ -101,6 +112,7 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
     }
     return Boolean(tools) && calls.length > 0;
   } catch (error) {
+    if (isRejection(error)) changeMessage(chat, at, { isRejected: true });
     if (signal.aborted) changeMessage(chat, at, { isStopped: true });
     // The gates check the complete answer, so rejected text has already been streamed. Remove it.
     else if (error.code === "CONSTITUTION_VIOLATION") changeMessage(chat, at, { text: "", reasoning: undefined, error: `The gates refused this: ${error.message}` });

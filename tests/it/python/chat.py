@@ -172,6 +172,20 @@ def settings_and_versions(page: Page) -> None:
     assert saved_question(page, answer)["messages"][-1]["text"] == "Think: first"
 
 
+def failed_answers(page: Page) -> None:
+    """A question stays in later prompts after an outage, but not after its content was rejected."""
+    new_chat(page)
+    for text, status, code in [("too long", 400, "context_length_exceeded"), ("unlucky", 503, "INFERENCE_BUSY")]:
+        failure = {"status": status, "json": {"error": {"message": code, "code": code}}}
+        page.route("**/v1/chat/completions", lambda route, _, failure=failure: route.fulfill(**failure), times=1)
+        ask(page, text)
+        expect(page.locator(".answered").last).to_contain_text(code)
+        saved(page)
+    with page.expect_request("**/v1/chat/completions") as request:
+        answered(page, "again")
+    assert request.value.post_data_json["messages"] == [{"role": "user", "content": "unlucky\n\nagain"}]
+
+
 def saved_question(page: Page, answer) -> dict:
     """Downloads the proof of `answer`. The node adds the question only if it matches the signed hash."""
     answer.locator(".proof summary").click()
@@ -263,6 +277,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     markdown(page)
     assert_accessible(page)
     hostile_output(page)
+    failed_answers(page)
     redaction(page)
     button(page, "Sign in").click()
     sign_in(page, "wrong")
