@@ -1,7 +1,21 @@
 // Sign-in with an API key or the node's token.
 import { html, useEffect, useRef, useState } from "./preact.js";
+import { exportChat, hasUnsavedWork, unsavedChats } from "./conversation.js";
 import { accessError, account, enter, promptSignIn, signIn, signInPrompt, signOut } from "./node.js";
 import { Problem } from "./words.js";
+
+/** Offers to export the conversations that could not be saved, while the user has no access to the chat. */
+function UnsavedChats() {
+  const chats = unsavedChats.use().map((it) => it.get());
+  return !account.get() && chats.map(({ id, title }) => html`<p class="notice actions">
+    <span>Not saved: <bdi>${title}</bdi></span>
+    <button type="button" onClick=${() => exportChat(id, "md")}>Export</button>
+  </p>`);
+}
+
+function confirmSignOut() {
+  if (!hasUnsavedWork() || confirm("Some messages are not saved and will be lost. Sign out anyway?")) signOut();
+}
 
 function SignInForm({ title, reason, close }) {
   const [error, setError] = useState(reason);
@@ -16,6 +30,7 @@ function SignInForm({ title, reason, close }) {
     <input name="secret" type="password" required autocomplete="current-password" aria-label="API key or token" placeholder="API key or token" />
     <label class="check"><input name="remember" type="checkbox" />Stay signed in on this device</label>
     <${Problem} error=${error} />
+    <${UnsavedChats} />
     <p class="actions">
       <button type="button" onClick=${() => close(false)}>Cancel</button>
       <button class="main">Continue</button>
@@ -41,7 +56,7 @@ export function AccountButton() {
   if (!user) return null;
   return html`<span class="account">
     ${user.isSignedIn
-      ? html`<strong>${user.name}</strong><button onClick=${signOut}>Sign out</button>`
+      ? html`<strong>${user.name}</strong><button onClick=${confirmSignOut}>Sign out</button>`
       : html`<button onClick=${() => promptSignIn()}>Sign in</button>`}
   </span>`;
 }
@@ -54,6 +69,7 @@ export function SignedOut() {
   return html`<section class="empty">
     <h1>${needsSignIn ? "Sign in to use this node" : "The node is not available"}</h1>
     ${!needsSignIn && html`<${Problem} error=${error} />`}
+    <${UnsavedChats} />
     <p class="actions">
       <button class="main" onClick=${needsSignIn ? () => promptSignIn() : enter}>${needsSignIn ? "Sign in" : "Try again"}</button>
     </p>

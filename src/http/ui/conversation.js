@@ -7,7 +7,7 @@
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
 // `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt and `tools` of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
-import { act, shared } from "./node.js";
+import { NodeError, act, hasSignedOut, shared } from "./node.js";
 import { download } from "./words.js";
 
 export const TITLE_CHARS_MAX = 200;
@@ -15,6 +15,9 @@ const MODEL_STORAGE_KEY = "bizra-model";
 
 /** Counts this page's changes to the list of conversations. */
 export const listVersion = shared(0);
+
+/** Conversations whose last save failed. */
+export const unsavedChats = shared([]);
 
 /** Conversations in memory: the open one, and those with work in progress or unsaved messages. */
 const chats = new Set();
@@ -24,7 +27,10 @@ const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
 // `crypto.randomUUID` is missing on pages that are served over plain HTTP.
 const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
 
-export const update = (chat, part) => chat.set({ ...chat.get(), ...part });
+export function update(chat, part) {
+  chat.set({ ...chat.get(), ...part });
+  if ("saveError" in part) unsavedChats.set([...chats].filter((it) => it.get().saveError));
+}
 
 function create(state) {
   const settings = { model: localStorage.getItem(MODEL_STORAGE_KEY) ?? "auto" };
@@ -38,14 +44,17 @@ const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
 /** Whether the node has all of `chat`, and no answer is running. */
 export const isSettled = (chat) => !isBusy(chat) && !chat.get().saveError;
 
-addEventListener("beforeunload", (event) => [...chats].some(isBusy) && event.preventDefault());
+/** Whether leaving the page would lose messages, other than on a node that stores none. */
+export const hasUnsavedWork = () => [...chats].some((chat) => isBusy(chat) || (!isSettled(chat) && chat.get().saveError.code !== "CONVERSATIONS_DISABLED"));
+
+addEventListener("beforeunload", (event) => !hasSignedOut && hasUnsavedWork() && event.preventDefault());
 
 async function load(chat) {
   const before = chat.get();
   try {
     const { revision, content } = await (await act("GET", pathOf(before.id))).json();
     // The user was faster. Saving will notice the conflict.
-    if (chat.get() !== before) return;
+    if (chat.get() !== before || revision === before.revision) return;
     const { settings = before.settings, leaf } = content.metadata ?? {};
     // Another client of the API may have saved a plain list, or a cycle.
     const isTree = leaf != null && content.messages.every(({ parent }, at) => parent == null || parent < at);
@@ -55,7 +64,8 @@ async function load(chat) {
     const last = messages.length > 0 ? messages.length - 1 : null;
     chat.set({ id: before.id, revision, title: content.title, settings, messages, leaf: messages[leaf] ? leaf : last });
   } catch (error) {
-    if (before.isLoading) update(chat, { isLoading: false, loadError: error });
+    const isGone = error.status === 404 && chat.get() === before;
+    if (before.isLoading || isGone) update(chat, { isLoading: false, loadError: error, title: "", messages: [], leaf: null });
   }
 }
 
@@ -75,10 +85,10 @@ export function openChat(id) {
   return lastOpened;
 }
 
-/** Reloads `chat` if the list `summaries` shows that another browser has changed it. */
+/** Reloads `chat` if the list `summaries` shows that it may have been changed or deleted elsewhere. */
 export function refresh(chat, summaries) {
-  const { id, revision, isLoading } = chat.get();
-  if (!isLoading && isSettled(chat) && summaries.some((it) => it.id === id && it.revision > revision)) load(chat);
+  const { id, revision, loadError } = chat.get();
+  if (revision > 0 && !loadError && isSettled(chat) && !summaries.some((it) => it.id === id && it.revision <= revision)) load(chat);
 }
 
 function contentOf({ title, settings, messages, leaf }) {
@@ -86,6 +96,17 @@ function contentOf({ title, settings, messages, leaf }) {
     { role, text: text.toWellFormed(), parent, envelope_id, metadata: isRunning ? { ...metadata, isStopped: true } : metadata }
   );
   return { title, messages: messages.map(stored), metadata: { settings, leaf } };
+}
+
+/** Prepares `chat`, which was changed elsewhere, for saving as a copy. Throws if it was deleted: only the user may undo that. */
+async function detach(chat) {
+  const response = await act("GET", pathOf(chat.get().id)).catch((error) => {
+    throw error.status === 404 ? new NodeError(404, { error: "This conversation was deleted elsewhere.", code: "CONVERSATION_DELETED" }) : error;
+  });
+  const { content } = await response.json();
+  const erased = new Set(content.messages.filter((it) => it.envelope_id && !it.text && !it.metadata).map((it) => it.envelope_id));
+  const messages = chat.get().messages.map((it) => (erased.has(it.envelope_id) ? { role: it.role, text: "", parent: it.parent, envelope_id: it.envelope_id } : it));
+  update(chat, { id: randomId(), revision: 0, messages, notice: "This conversation was changed elsewhere, so your version was saved as a copy." });
 }
 
 async function write(chat, isCopy) {
@@ -96,11 +117,9 @@ async function write(chat, isCopy) {
     update(chat, { revision, saveError: null });
     listVersion.set(listVersion.get() + 1);
   } catch (error) {
-    if (error.code === "CONVERSATION_CONFLICT" && !isCopy) {
-      update(chat, { id: randomId(), revision: 0, notice: "This conversation was changed or deleted elsewhere, so your version was saved as a copy." });
-      return write(chat, true);
-    }
-    update(chat, { saveError: error });
+    const fail = (saveError) => update(chat, { saveError });
+    if (error.code !== "CONVERSATION_CONFLICT" || isCopy) return fail(error);
+    await detach(chat).then(() => write(chat, true), fail);
   }
 }
 
@@ -110,6 +129,12 @@ export function save(chat) {
   count(1);
   chat.saved = chat.saved.then(() => write(chat)).finally(() => count(-1));
   return chat.saved;
+}
+
+/** Saves `chat`, which was deleted elsewhere, as a new conversation. */
+export function saveAsNew(chat) {
+  chat.saved = chat.saved.then(() => update(chat, { id: randomId(), revision: 0 }));
+  return save(chat);
 }
 
 export function changeSettings(chat, part) {
@@ -169,7 +194,7 @@ export async function remove(id) {
   });
   listVersion.set(listVersion.get() + 1);
   if (!chat) return;
-  update(chat, { isDeleted: true });
+  update(chat, { isDeleted: true, saveError: null });
   chat.get().running?.abort();
   chats.delete(chat);
   if (chat === lastOpened) location.replace("#talk/new");

@@ -73,9 +73,10 @@ async function identify(secret) {
   return { isOwner: !isApiKey(secret), name, isSignedIn: Boolean(secret) };
 }
 
+/** Removes the credential and everything else that the page stored for its user, such as the last model. */
 function forgetCredential() {
-  sessionStorage.removeItem(STORAGE_KEY);
-  localStorage.removeItem(STORAGE_KEY);
+  sessionStorage.clear();
+  localStorage.clear();
 }
 
 /** Signs in, until the tab is closed unless `isRemembered`. Throws the node's reason if `secret` is not accepted. */
@@ -87,15 +88,29 @@ export async function signIn(secret, isRemembered) {
   forgetCredential();
   (isRemembered ? localStorage : sessionStorage).setItem(STORAGE_KEY, secret);
   // The views hold data of the previous user.
-  if (hasShownData && (isApiKey(credential) || isApiKey(secret))) return location.reload();
+  if (hasShownData && secret !== credential && (isApiKey(credential) || isApiKey(secret))) return location.reload();
   credential = secret;
   await admit(next);
   signInPrompt.get()?.close(true);
 }
 
-export function signOut() {
+/** Whether the page is unloading after a sign-out, which nothing may hold up. */
+export let hasSignedOut = false;
+
+function leave() {
+  hasSignedOut = true;
+  credential = null;
   forgetCredential();
   location.replace("/");
+}
+
+const signOuts = new BroadcastChannel("bizra-sign-out");
+signOuts.onmessage = () => credential && leave();
+
+/** Signs out in all tabs of this browser. */
+export function signOut() {
+  signOuts.postMessage(null);
+  leave();
 }
 
 let hasShownData = false;

@@ -1,7 +1,7 @@
 // List of the user's conversations, with search, rename, export and delete.
 import { html, useEffect, useState } from "./preact.js";
 import { ConfirmButton, Modal } from "./controls.js";
-import { TITLE_CHARS_MAX, exportChat, listVersion, refresh, remove, rename } from "./conversation.js";
+import { TITLE_CHARS_MAX, exportChat, listVersion, refresh, remove, rename, unsavedChats } from "./conversation.js";
 import { direction } from "./direction.js";
 import { Icon, IconButton } from "./icons.js";
 import { send } from "./node.js";
@@ -69,6 +69,9 @@ export function Sidebar({ chat, openId, isOpen, close }) {
   useEffect(() => {
     if (conversations) refresh(chat, conversations);
   }, [conversations, chat]);
+  const unsaved = unsavedChats.use().map((it) => it.get());
+  const stored = conversations?.filter(({ id }) => !unsaved.some((it) => it.id === id)) ?? [];
+  const groups = [...(unsaved.length > 0 ? [["Not saved", unsaved]] : []), ...Map.groupBy(stored, period)];
   const isDisabled = error?.code === "CONVERSATIONS_DISABLED";
   return html`<nav class="sidebar ${isOpen ? "open" : ""}" aria-label="Conversations"
     onClick=${(event) => event.target.closest("a") && close()} onKeyDown=${(event) => event.key === "Escape" && close()}>
@@ -79,8 +82,8 @@ export function Sidebar({ chat, openId, isOpen, close }) {
     ${!isDisabled && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
     <div class="sidebar-list">
       ${isDisabled ? html`<p class="quiet">This node stores no conversations. They end when you leave the page.</p>` : html`<${Problem} error=${error} />`}
-      ${conversations?.length === 0 && html`<p class="quiet">${search.trim() ? "No conversation has these words." : "Your conversations will appear here."}</p>`}
-      ${[...Map.groupBy(conversations ?? [], period)].map(([name, summaries]) => html`
+      ${conversations && groups.length === 0 && html`<p class="quiet">${search.trim() ? "No conversation has these words." : "Your conversations will appear here."}</p>`}
+      ${groups.map(([name, summaries]) => html`
         <p class="period" aria-hidden="true">${name}</p>
         <ul aria-label=${name}>${summaries.map((it) => html`<li key=${it.id}>
           <a href="#talk/${it.id}" dir=${direction(it.title)} aria-current=${it.id === openId ? "true" : null}>${it.title || "Untitled"}</a>

@@ -1,7 +1,8 @@
 // Chat view: the list of conversations, the open conversation, and the form for the next message.
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import { Composer } from "./composer.js";
-import { branch, changeSettings, exportChat, isSettled, openChat, save } from "./conversation.js";
+import { ActionButton } from "./controls.js";
+import { branch, changeSettings, exportChat, isSettled, openChat, remove, save, saveAsNew } from "./conversation.js";
 import { ask } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Message } from "./message.js";
@@ -100,7 +101,9 @@ function Conversation({ chat, models, openList }) {
       ${notice && html`<p class="notice" role="status">${notice}</p>`}
       ${saveError && saveError.code !== "CONVERSATIONS_DISABLED" && html`<p class="notice actions" role="alert">
         <span class="problem">Not saved: ${saveError.message}</span>
-        <button onClick=${() => save(chat)}>Try again</button>
+        ${saveError.code === "CONVERSATION_DELETED"
+          ? html`<button onClick=${() => saveAsNew(chat)}>Save as a new conversation</button><${ActionButton} verb="Discard" action=${() => remove(id)} />`
+          : html`<button onClick=${() => save(chat)}>Try again</button>`}
         <button onClick=${() => exportChat(id, "md")}>Export</button>
       </p>`}
       ${!isLoading && !loadError && html`<${Composer} key="composer" chat=${chat} models=${models ?? []} payload=${payload} />`}

@@ -265,6 +265,41 @@ def conversations(page: Page, other: Page) -> None:
     expect(other.get_by_role("heading", name="Talk with this node")).to_be_visible()
 
 
+def erased_and_deleted(page: Page, as_owner) -> None:
+    """An open tab does not bring back an erased answer, nor a deleted conversation unless asked to."""
+    new_chat(page)
+    answered(page, "swordfish")
+    saved(page)
+
+    def path() -> str:
+        return f"/conversations/{page.url.rpartition('/')[2]}"
+
+    def messages() -> list[dict]:
+        return as_owner("GET", path())["content"]["messages"]
+
+    as_owner("POST", "/pci/envelopes/erase", ids=[messages()[1]["envelope_id"]])
+    answered(page, "more")
+    expect(page.get_by_role("status")).to_contain_text("saved as a copy")
+    saved(page)
+    assert [it["text"] for it in messages()] == ["swordfish", "", "more", "more"] and not messages()[1]["metadata"]
+
+    as_owner("DELETE", path())
+    count = len(as_owner("GET", "/conversations")["conversations"])
+    answered(page, "still here")
+    expect(page.get_by_role("alert")).to_contain_text("deleted elsewhere")
+    expect(page.get_by_role("list", name="Not saved")).to_contain_text("swordfish")
+    assert not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))"), "leaving must warn"
+    assert len(as_owner("GET", "/conversations")["conversations"]) == count
+    button(page, "Save as a new conversation").click()
+    saved(page)
+    expect(page.get_by_role("list", name="Today").locator("[aria-current]")).to_have_text("swordfish")
+
+    as_owner("DELETE", path())
+    page.evaluate("dispatchEvent(new Event('focus'))")
+    expect(page.get_by_role("alert")).to_contain_text("conversation not found")
+    expect(page.locator(".answered")).to_have_count(0)
+
+
 def test(browser: Browser, url: str, token: str) -> None:
     errors: list[str] = []
     page = opened(browser, url, errors, viewport=WIDE, permissions=["clipboard-read", "clipboard-write"])
@@ -272,7 +307,7 @@ def test(browser: Browser, url: str, token: str) -> None:
 
     def as_owner(method: str, path: str, **terms) -> dict:
         headers = {"authorization": f"Bearer {token}"}
-        return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=terms).json()
+        return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=None if method == "GET" else terms).json()
 
     markdown(page)
     assert_accessible(page)
@@ -284,6 +319,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(page.get_by_role("alert")).to_contain_text("invalid token")
     sign_in(page, token)
     expect(page.locator(".account")).to_contain_text("owner")
+    erased_and_deleted(page, as_owner)
     tools(page)
     assert_accessible(page)
     owners_address = page.url
@@ -306,7 +342,14 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(phone.locator(".sidebar li")).to_have_count(1)
     phone.set_viewport_size(WIDE)
 
+    with page.expect_popup() as popup:
+        page.evaluate("void open('/')")
+    expect(popup.value.locator(".account")).to_contain_text("owner")
     button(page, "Sign out").click()
+    for tab in [popup.value, page]:
+        expect(button(tab, "Sign in")).to_be_visible()
+        assert tab.evaluate("localStorage.length + sessionStorage.length") == 0
+    popup.value.close()
     button(page, "Sign in").click()
     with page.expect_event("load"):
         sign_in(page, alice)
@@ -320,6 +363,19 @@ def test(browser: Browser, url: str, token: str) -> None:
     page.evaluate("dispatchEvent(new Event('focus'))")
     expect(page.get_by_role("dialog")).to_contain_text("unknown or revoked")
     expect(page.locator(".answered")).to_have_count(0)
+
+    bob = as_owner("POST", "/keys/bob")["secret"]
+    with page.expect_event("load"):
+        sign_in(page, bob)
+    new_chat(page)
+    page.route("**/api/v1/conversations/*", lambda it: it.abort())
+    answered(page, "last words")
+    expect(page.get_by_role("list", name="Not saved")).to_contain_text("last words")
+    as_owner("DELETE", "/keys/bob")
+    page.evaluate("dispatchEvent(new Event('focus'))")
+    with page.expect_download() as download:
+        button(page.get_by_role("dialog"), "Export").click()
+    assert "## User\n\nlast words" in download.value.path().read_text()
     # The browser logs every response that is an error.
     assert all("Failed to load resource" in error for error in errors), errors
 
