@@ -38,6 +38,17 @@ def test_what_was_learned_is_recalled_after_a_restart(tmp_path):
         assert len(node.patterns.list()) == 1
 
 
+def test_numpy_style_scalars_are_accepted():
+    class Scalar:
+        def tolist(self):
+            return 1
+
+    with start() as node:
+        node.patterns.learn("north")
+        node.patterns.learn("northern")
+        assert len(node.patterns.recall("north", Scalar(), min_similarity=-1)) == 1
+
+
 def test_embeddings_are_compared_within_their_embedder():
     with start() as node:
         learned = node.patterns.learn_many(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any, List, Optional, TypeVar
+import time
+from typing import Any, Callable, List, Optional, TypeVar
 from urllib.parse import urlencode
 
 from bizra import _native
@@ -29,10 +30,24 @@ class Api:
         return self.get(f"{path}?{urlencode({'limit': max(limit, 0), **given})}", timeout)
 
     def post(self, path: str, timeout: Optional[float], **body: Any) -> "_native.Call[Any]":
-        return self._node.call("POST", path, json.dumps(body), timeout)
+        return self._node.call("POST", path, json.dumps(body, default=_to_builtin), timeout)
 
     def delete(self, path: str, timeout: Optional[float]) -> "_native.Call[Any]":
         return self._node.call("DELETE", path, "", timeout)
+
+
+def _to_builtin(value: Any) -> Any:
+    """Converts a NumPy or PyTorch scalar or array, which ``json`` cannot encode."""
+    if not hasattr(value, "tolist"):
+        raise TypeError(f"{type(value).__name__} cannot be sent as JSON")
+    return value.tolist()
+
+
+def time_left(timeout: Optional[float]) -> Callable[[], Optional[float]]:
+    """Starts a timeout that several calls share. Returns a function that gives its remainder."""
+    started = time.monotonic()
+    # A call rejects a timeout that is not positive.
+    return lambda: timeout and max(timeout - (time.monotonic() - started), min(timeout, 1e-6))
 
 
 def segment(text: str) -> str:

@@ -7,7 +7,7 @@ from typing import Any, Dict, List, Optional, Sequence
 
 from bizra import _native
 from bizra._errors import NotFound
-from bizra.node.call import Api, answer, segment
+from bizra.node.call import Api, answer, segment, time_left
 from bizra.node.types import NodeIdLike, hex_of, number, vector
 
 
@@ -67,11 +67,12 @@ class Federation:
         gates reject it, with the proposal and the receipt in its details, and
         :class:`bizra.InvalidInput` for a value out of range.
         """
+        left = time_left(timeout)
         if source_node is None:
             own = self._api.get("identity", timeout).wait()["identities"][0]
             source_node = str(own["node_id"])
         body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
-        return self._api.post("federation/propose", timeout, **body).wait()
+        return self._api.post("federation/propose", left(), **body).wait()
 
     async def apropose(
         self,
@@ -84,11 +85,12 @@ class Federation:
         timeout: Optional[float] = None,
     ) -> Dict[str, Any]:
         """Async version of :meth:`propose`."""
+        left = time_left(timeout)
         if source_node is None:
             own = (await answer(self._api.get("identity", timeout)))["identities"][0]
             source_node = str(own["node_id"])
         body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
-        return await answer(self._api.post("federation/propose", timeout, **body))
+        return await answer(self._api.post("federation/propose", left(), **body))
 
     def proposal(
         self, proposal_id: str, *, timeout: Optional[float] = None

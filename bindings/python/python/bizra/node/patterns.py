@@ -8,7 +8,7 @@ from typing import Any, Dict, List, NamedTuple, Optional, Sequence
 
 from bizra import _native
 from bizra._errors import NotFound, Unavailable
-from bizra.node.call import Api, answer, segment
+from bizra.node.call import Api, answer, segment, time_left
 from bizra.node.types import from_json, number, vector
 
 
@@ -361,13 +361,15 @@ class Patterns:
         Raises :class:`bizra.InvalidInput` with the code ``NOT_A_CANDIDATE`` for any other pattern,
         and :class:`bizra.GateRejected` if the gates reject it.
         """
+        left = time_left(timeout)
         self._api.post(_path(id, "/elevate"), timeout).wait()
-        return _pattern({**self._api.get(_path(id), timeout).wait(), "content": None})
+        return _pattern({**self._api.get(_path(id), left()).wait(), "content": None})
 
     async def aelevate(self, id: str, *, timeout: Optional[float] = None) -> Pattern:
         """Async version of :meth:`elevate`."""
+        left = time_left(timeout)
         await answer(self._api.post(_path(id, "/elevate"), timeout))
-        return _pattern({**await answer(self._api.get(_path(id), timeout)), "content": None})
+        return _pattern({**await answer(self._api.get(_path(id), left())), "content": None})
 
 
 def _path(id: str, action: str = "") -> str:
