@@ -9,7 +9,6 @@ use bizra_domain::ledger::KEY_PREFIX;
 use hyper::header::{AUTHORIZATION, HeaderName};
 use hyper::{HeaderMap, StatusCode};
 use subtle::ConstantTimeEq;
-use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use crate::http::error::ApiError;
@@ -64,19 +63,12 @@ pub struct TokenAuthPolicy {
     token: Arc<ArcSwap<BearerToken>>,
     /// Serializes token replacement, so that the token in memory is the last one written to disk.
     replacing: Arc<Mutex<()>>,
-    /// Signals that the token or an API key has been revoked.
-    changes: watch::Sender<()>,
 }
 
 impl TokenAuthPolicy {
     /// Creates a policy with the given mode and token.
     pub fn new(mode: AuthMode, token: BearerToken) -> Self {
-        Self {
-            mode,
-            token: Arc::new(ArcSwap::from_pointee(token)),
-            replacing: Arc::default(),
-            changes: watch::Sender::new(()),
-        }
+        Self { mode, token: Arc::new(ArcSwap::from_pointee(token)), replacing: Arc::default() }
     }
 
     /// Checks that the caller may use an endpoint of the given access class.
@@ -147,18 +139,7 @@ impl TokenAuthPolicy {
     pub fn replace_token<E>(&self, make: impl FnOnce() -> Result<BearerToken, E>) -> Result<(), E> {
         let _replacing = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
         self.token.store(Arc::new(make()?));
-        self.notify_revocation();
         Ok(())
-    }
-
-    /// Makes open WebSockets check their credentials again.
-    pub(super) fn notify_revocation(&self) {
-        self.changes.send_replace(());
-    }
-
-    /// Returns a receiver that is notified on each [`notify_revocation`](Self::notify_revocation).
-    pub(super) fn subscribe_to_revocations(&self) -> watch::Receiver<()> {
-        self.changes.subscribe()
     }
 
     fn is_token_needed(&self, class: AccessClass, is_local: bool) -> bool {

@@ -184,7 +184,7 @@ async fn revoke_api_key(
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
-    app.auth.notify_revocation();
+    app.handles.accounts.notify_revocation();
     // A later key of the same name may belong to another person.
     let subject = PreferenceSubjectId::of_key(Some(&revoked.name));
     let forgotten =

@@ -56,9 +56,8 @@ pub(super) async fn rotate_token(
     // Required in every auth mode, so that a client without the token cannot lock out those that have it.
     app.auth.verify_owner_token(&headers)?;
     let rotating = tokio::task::spawn_blocking(move || {
-        app.auth.replace_token(|| {
-            token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new)
-        })
+        let generate = || token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new);
+        app.auth.replace_token(generate).inspect(|()| app.handles.accounts.notify_revocation())
     });
     let failed = |inner: String| {
         let (status, error) = (StatusCode::INTERNAL_SERVER_ERROR, "failed to rotate the token");

@@ -18,7 +18,7 @@ use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::question::Salt;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::messages::ledger::ApiKeyStatus;
 use crate::metrics::UsageLedgerMeter;
@@ -35,6 +35,8 @@ struct ClientAccountsInner {
     settled: Notify,
     /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
     waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
+    /// Signals that an API key or the owner's token has been revoked.
+    revocations: watch::Sender<()>,
     meter: UsageLedgerMeter,
     charge: Box<dyn Fn(LedgerEntry) + Send + Sync>,
 }
@@ -64,6 +66,7 @@ impl ClientAccounts {
             budgets: Mutex::new(budgets),
             settled: Notify::new(),
             waiting: Mutex::default(),
+            revocations: watch::Sender::new(()),
             meter,
             charge: Box::new(charge),
         }))
@@ -79,6 +82,16 @@ impl ClientAccounts {
     /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.budgets().authenticate(secret, clock::now_ms())
+    }
+
+    /// Makes open WebSockets check their credentials again.
+    pub(crate) fn notify_revocation(&self) {
+        self.0.revocations.send_replace(());
+    }
+
+    /// Returns a receiver that is notified on each [`notify_revocation`](Self::notify_revocation).
+    pub(crate) fn subscribe_to_revocations(&self) -> watch::Receiver<()> {
+        self.0.revocations.subscribe()
     }
 
     /// Returns the [`InferenceRequest::cache_salt`] of a client's requests; `None` for the node's owner.

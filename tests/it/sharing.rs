@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use bizra_config::{Config, ModelServerConfig};
+use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{self, Node};
 use futures_util::{SinkExt, StreamExt};
 use serde_json::{Value, json};
@@ -356,6 +357,10 @@ async fn a_socket_is_closed_when_its_credential_stops_working() {
     assert_eq!(close_code(&mut owners).await, CloseCode::Policy);
     // The subscription is rejected, which shows that the socket is still open.
     assert!(!subscribes(&mut bobs, "actors").await);
+    // As the Python module revokes a key.
+    let (embedder, deadline) = (team.node.client(), Deadline::after(10 * SECOND));
+    embedder.call("DELETE", "/api/v1/keys/bob", String::new(), deadline).await.unwrap();
+    assert_eq!(close_code(&mut bobs).await, CloseCode::Policy);
 }
 
 #[tokio::test(flavor = "multi_thread")]

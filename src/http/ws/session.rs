@@ -108,7 +108,7 @@ impl SocketSession {
     }
 
     async fn run_event_loop(&mut self) -> SocketCloseReason {
-        let mut credentials = self.app.auth.subscribe_to_revocations();
+        let mut credentials = self.app.handles.accounts.subscribe_to_revocations();
         credentials.mark_changed();
         loop {
             if self.is_draining && self.in_flight.is_empty() {
