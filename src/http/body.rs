@@ -11,7 +11,7 @@ use bizra_proof::json;
 use bizra_proof::json::{JsonError, JsonErrorKind};
 use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
 use hyper::body::Body as _;
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::{HeaderMap, StatusCode};
@@ -27,10 +27,7 @@ use crate::http::error_shape::ErrorFormat;
 use crate::http::limits::HttpLimits;
 use crate::http::memory::DOCUMENTS;
 
-/// Maximum number of JSON values in a request body. Bounds memory use, since each parsed value takes about 100 bytes.
-const VALUES_MAX: usize = 1 << 19;
-
-/// Size in bytes above which a JSON body is parsed on a blocking thread and checked against `VALUES_MAX`.
+/// Size in bytes above which a JSON body is parsed on a blocking thread and its values are counted.
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Maximum bytes allocated for a body before any of it has arrived.
@@ -83,28 +80,25 @@ pub(super) async fn read_json_body_with_limit<T: DeserializeOwned + Send + 'stat
 }
 
 async fn read_and_parse<T: Send + 'static>(
-    mut request: Request,
+    request: Request,
     bytes_max: usize,
     limits: &HttpLimits,
     parse: fn(ErrorFormat, &[u8]) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
     let shape = ErrorFormat::of(&request);
     require_json_content_type(shape, request.headers())?;
-    let bytes = match request.extensions_mut().remove() {
-        Some(BufferedBody(bytes)) => bytes,
-        None => {
-            let (parts, body) = request.into_parts();
-            read_body(&parts.headers, body, bytes_max, limits, None).await?
-        }
+    let (parts, body) = request.into_parts();
+    let bytes = match parts.extensions.get::<IsBodyBuffered>() {
+        Some(_) => body.collect().await.map(Collected::to_bytes).unwrap_or_default(),
+        None => read_body(&parts.headers, body, bytes_max, limits, None).await?,
     };
     if bytes.len() <= LARGE_BYTES {
         return parse(shape, &bytes);
     }
-    // In-process calls have no size limit.
-    let is_limited = limits.body_bytes_max < usize::MAX;
+    let values_max = limits.body_values_max;
     let parsed = tokio::task::spawn_blocking(move || {
-        if is_limited && json_value_count_upper_bound(&bytes) > VALUES_MAX {
-            let error = format!("the body has more than {VALUES_MAX} JSON values");
+        if json_value_count_upper_bound(&bytes) > values_max {
+            let error = format!("the body has more than {values_max} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));
         }
         parse(shape, &bytes)
@@ -135,9 +129,9 @@ impl FromRequest<AppState> for RawBody {
     }
 }
 
-/// Request extension with the body, once it has been read within its limits.
-#[derive(Clone, Debug)]
-struct BufferedBody(Bytes);
+/// Request extension that marks a body as being in memory and within its limits.
+#[derive(Clone, Copy, Debug)]
+struct IsBodyBuffered;
 
 /// Buffers the whole JSON body, so that the handler's timeout starts after the upload. A body that is not JSON is left
 /// unread for the handler to reject. A large body is charged to `permit`.
@@ -162,7 +156,7 @@ pub(super) async fn buffer_json_body(
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);
-    request.extensions_mut().insert(BufferedBody(bytes.clone()));
+    request.extensions_mut().insert(IsBodyBuffered);
     *request.body_mut() = AxumBody::from(bytes);
     Ok(request)
 }

@@ -286,8 +286,28 @@ pub(super) fn invalid_hex(path: &str, error: &impl ToString) -> ApiError {
 ///
 /// # Errors
 /// 500 if the two disagree.
-pub(super) fn into_response_type<T: DeserializeOwned>(record: Value) -> Result<T, ApiError> {
-    serde_json::from_value(record).map_err(|error| ApiError::internal(error.to_string()))
+pub(super) fn into_response_type<T: DeserializeOwned + serde::Serialize>(
+    record: Value,
+) -> Result<T, ApiError> {
+    let response =
+        T::deserialize(&record).map_err(|error| ApiError::internal(error.to_string()))?;
+    // Makes every test of such an endpoint fail if the record gains a key that the response type would drop.
+    debug_assert!(
+        has_all_keys(&json!(response), &record),
+        "the response type drops a key of {record}"
+    );
+    Ok(response)
+}
+
+/// Whether `value` has every key that is not null in `original`, at any depth.
+fn has_all_keys(value: &Value, original: &Value) -> bool {
+    match original {
+        Value::Object(members) => members.iter().all(|(key, it)| has_all_keys(&value[key], it)),
+        Value::Array(items) => {
+            items.iter().enumerate().all(|(at, it)| has_all_keys(&value[at], it))
+        }
+        _ => original.is_null() || !value.is_null(),
+    }
 }
 
 impl From<CallError> for ApiError {

@@ -47,7 +47,11 @@ impl InProcessClient {
                 BearerToken::new(String::new().into()),
             ),
             origins: OriginAllowlist::default(),
-            limits: HttpLimits { body_bytes_max: usize::MAX, ..HttpLimits::from_config(config) },
+            limits: HttpLimits {
+                body_bytes_max: usize::MAX,
+                body_values_max: usize::MAX,
+                ..HttpLimits::from_config(config)
+            },
             readiness: ServerShutdownState::default(),
             started: Instant::now(),
             data_dir: config.node.data_dir.clone(),

@@ -38,6 +38,8 @@ pub struct HttpLimits {
     /// Maximum decompressed body size on the OpenAI, Anthropic and Ollama APIs, in bytes. Default 32 MiB, as at
     /// Anthropic.
     pub prompt_bytes_max: usize,
+    /// Maximum number of JSON values in a request body; more get 413. Default 2^19, which take about 50 MB once parsed.
+    pub body_values_max: usize,
     /// Maximum total bytes of in-flight bodies larger than `body_bytes_max`; further ones get 503. Default 256 MiB.
     pub large_bodies_bytes_max: usize,
     /// Timeout from a request's headers to its response (504). Also the timeout for receiving a body, on every route
@@ -194,6 +196,7 @@ impl Default for HttpLimits {
             header_bytes_max: 16 * 1024,
             body_bytes_max: 1024 * 1024,
             prompt_bytes_max: 32 << 20,
+            body_values_max: 1 << 19,
             large_bodies_bytes_max: 256 << 20,
             request_timeout: Duration::from_secs(30),
             act_timeout: Duration::from_secs(120),

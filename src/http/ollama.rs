@@ -34,7 +34,7 @@ use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::body::{JsonBody, deserialize_value};
+use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape::ErrorFormat;
@@ -260,7 +260,7 @@ pub(in crate::http) struct OllamaCompletionResponse {
 )]
 pub(super) async fn chat(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Value>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let request: ChatRequest = parse_request(body)?;
     if request.messages.is_empty() {
@@ -321,7 +321,7 @@ fn convert_chat_request(
 )]
 pub(super) async fn generate(
     generation: GenerationRequestContext,
-    JsonBody(body): JsonBody<Value>,
+    JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let request: GenerateRequest = parse_request(body)?;
     // Ollama's own client sends every field, also empty ones.
