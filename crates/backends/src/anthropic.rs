@@ -8,6 +8,7 @@ use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool};
+use bizra_proof::json::to_compact_bytes;
 use reqwest::header::HeaderValue;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use serde_json::{Value, json};
@@ -89,7 +90,7 @@ impl AnthropicServer {
         let mut post = upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}messages", self.url),
-            &request_body(model, request),
+            to_compact_bytes(&request_body(model, request)),
         );
         if let Some(betas) = request.anthropic.as_ref().and_then(|it| it.betas.as_ref()) {
             post = post.header("anthropic-beta", betas);

@@ -364,7 +364,7 @@ impl OllamaServer {
         let send = crate::upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}api/{endpoint}", self.url),
-            body,
+            bizra_proof::json::to_compact_bytes(body),
         );
         match tokio::time::timeout(wait, send.send()).await {
             Ok(Ok(answer)) => Ok(answer),

@@ -20,6 +20,7 @@ use bizra_domain::inference::role_order::{
 };
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
+use bizra_proof::json::object_to_compact_bytes;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, Response, Url};
 use serde_json::{Map, Value, json};
@@ -455,7 +456,7 @@ impl OpenAiServer {
         let send = upstream::json_post_with_hash_capture(
             &self.client,
             format!("{}{}", self.url, endpoint_path(kind)),
-            body,
+            object_to_compact_bytes(body),
         )
         .send();
         match timeout(wait, send).await {

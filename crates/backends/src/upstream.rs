@@ -7,6 +7,7 @@ use std::time::Duration;
 use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_proof::json::to_compact_bytes;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Proxy, Response, StatusCode, Url, redirect};
 use rustls::pki_types::CertificateDer;
@@ -221,7 +222,7 @@ pub(super) async fn request_json(
     request_timeout: Duration,
 ) -> Result<Value, ServerError> {
     let request = match body {
-        Some(body) => json_post_with_hash_capture(client, url, body),
+        Some(body) => json_post_with_hash_capture(client, url, to_compact_bytes(body)),
         None => client.get(url),
     };
     let work = async {
@@ -294,16 +295,15 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
         .await
 }
 
-/// Builds a POST request with `body` as JSON. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
+/// Builds a POST request with the JSON text `body`. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
 /// hash the exact bytes sent.
 pub(super) fn json_post_with_hash_capture(
     client: &Client,
     url: impl reqwest::IntoUrl,
-    body: &impl serde::Serialize,
+    body: Vec<u8>,
 ) -> reqwest::RequestBuilder {
-    let bytes = serde_json::to_vec(body).unwrap_or_default();
-    let _ = SENT_SHA256.try_with(|sent| sent.set(Some(bizra_proof::digest::sha256_hex(&bytes))));
-    client.post(url).header(reqwest::header::CONTENT_TYPE, "application/json").body(bytes)
+    let _ = SENT_SHA256.try_with(|sent| sent.set(Some(bizra_proof::digest::sha256_hex(&body))));
+    client.post(url).header(reqwest::header::CONTENT_TYPE, "application/json").body(body)
 }
 
 /// Classifies an error message that a server reports in a 5xx response or inside a stream.

@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 
 use crate::answer::SignedToolCall;
 use crate::bytes::{self, HexError};
+use crate::json;
 
 /// Random salt for the hash of a question (model input), so that the envelope cannot be used to confirm a guessed question.
 /// The text form is 32 hex digits. The caller gets it beside the envelope, never inside.
@@ -31,7 +32,7 @@ impl Salt {
     }
 
     /// Returns the hex SHA-256 of the salt's hex digits followed by `text`.
-    pub fn hash(&self, text: &str) -> String {
+    pub fn hash(&self, text: impl AsRef<[u8]>) -> String {
         bytes::to_hex(&Sha256::new().chain_update(self.to_hex()).chain_update(text).finalize())
     }
 }
@@ -45,7 +46,7 @@ impl fmt::Debug for Salt {
     }
 }
 
-// Fields are declared in alphabetical order and hold no numbers, so that `serde_json` writes canonical JSON. Schemas are
+// Fields are declared in alphabetical order and hold no numbers, so that compact JSON is canonical JSON. Schemas are
 // JSON texts for the same reason, and because the order of their properties changes the prompt.
 
 /// Input of a model. Empty fields are omitted.
@@ -133,7 +134,8 @@ impl Question {
     /// followed by the question's canonical JSON (RFC 8785).
     pub fn salted_hash(&self, salt: Salt) -> String {
         // Cannot fail: the fields are strings and booleans.
-        format!("sha256:{}", salt.hash(&serde_json::to_string(self).unwrap_or_default()))
+        let canonical = json::to_compact_bytes(&serde_json::to_value(self).unwrap_or_default());
+        format!("sha256:{}", salt.hash(canonical))
     }
 }
 

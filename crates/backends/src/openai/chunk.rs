@@ -427,6 +427,7 @@ mod tests {
             ChunkUsage { prompt_tokens: Some(7), cached_tokens: None, completion_tokens: Some(3) };
         for (data, expected) in [
             (r#"{"choices":[{"index":0,"delta":{"role":"assistant"}}]}"#, delta("", None, None)),
+            (r#"{"choices":[{"delta":{"content":"","content":"a"}}]}"#, delta("a", None, None)),
             (
                 r#"{"choices":[{"index":0,"delta":{"content":"a"},"finish_reason":null}],"usage":null}"#,
                 delta("a", None, None),

@@ -1,7 +1,7 @@
 //! Tool definitions, tool calls and structured output formats.
 
 use bizra_proof::digest::{Digest, domain_separated_digest};
-use bizra_proof::json::to_canonical_bytes;
+use bizra_proof::json::{to_canonical_bytes, to_compact_bytes};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -107,13 +107,15 @@ impl ToolCall {
 impl ToolCallingOptions {
     /// Joins the names, descriptions and schemas into one text, for the gates and for token estimates.
     pub fn tool_definitions_text(&self) -> String {
-        let texts = self.tools.iter().map(|tool| {
+        let mut text = String::new();
+        for tool in &self.tools {
+            let parameters =
+                String::from_utf8(to_compact_bytes(&tool.parameters)).unwrap_or_default();
             let description = tool.description.as_deref().unwrap_or_default();
-            // Twice as fast as the `Display` of a value.
-            let parameters = serde_json::to_string(&tool.parameters).unwrap_or_default();
-            [&tool.name, description, &parameters].join("\n")
-        });
-        texts.collect::<Vec<_>>().join("\n\n")
+            let separator = if text.is_empty() { "" } else { "\n\n" };
+            text.extend([separator, &tool.name, "\n", description, "\n", &parameters]);
+        }
+        text
     }
 
     /// Hashes the tool definitions and tool calling options, without a salt. Needed for compatibility with older nodes,

@@ -227,6 +227,14 @@ proptest! {
         assert_is_canonical(&value)?;
     }
 
+    #[test]
+    fn the_compact_bytes_are_those_of_serde_json(value in any_json(), text: String, number: u64) {
+        let value = json!({ "z": value, "text": text, "a": [number, -0.0, 1e300] });
+        let expected = serde_json::to_vec(&value)?;
+        prop_assert_eq!(&to_compact_bytes(&value), &expected);
+        prop_assert_eq!(object_to_compact_bytes(value.as_object().unwrap()), expected);
+    }
+
     /// Uses keys on both sides of the range where UTF-8 and UTF-16 order differ.
     #[test]
     fn keys_are_ordered_as_the_canonicalizer_orders_them(

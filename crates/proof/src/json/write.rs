@@ -1,8 +1,9 @@
-//! Single-pass canonical JSON (RFC 8785) serializer.
+//! Single-pass serializers for canonical JSON (RFC 8785) and for compact JSON.
 //!
 //! `serde_json_canonicalizer` formats non-integer numbers; a property test checks that all other output matches it.
 
 use std::cmp::Ordering;
+use std::convert::Infallible;
 use std::io::Write;
 
 use serde_json::{Map, Number, Value};
@@ -29,15 +30,52 @@ pub(super) fn write_value(
     Ok(())
 }
 
+/// Writes a value without whitespace, with its keys in their given order and its numbers as `serde_json` writes them.
+pub(super) fn write_compact(value: &Value, out: &mut Vec<u8>) {
+    match value {
+        Value::String(text) => write_string(text, out),
+        Value::Object(members) => write_compact_object(members, out),
+        Value::Array(items) => {
+            let Ok(()) = write_bracketed_list::<_, Infallible>(b"[]", items, out, |item, out| {
+                write_compact(item, out);
+                Ok(())
+            });
+        }
+        // Writing to a `Vec` cannot fail.
+        scalar => _ = serde_json::to_writer(out, scalar),
+    }
+}
+
+pub(super) fn write_compact_object(members: &Map<String, Value>, out: &mut Vec<u8>) {
+    let Ok(()) = write_bracketed_list::<_, Infallible>(b"{}", members, out, |(key, value), out| {
+        write_key(key, out);
+        write_compact(value, out);
+        Ok(())
+    });
+}
+
+/// Estimates the serialized size of a value generously, so that its buffer rarely has to grow.
+pub(super) fn size_hint_bytes(value: &Value) -> usize {
+    /// Room for a key or a number, with its punctuation.
+    const OVERHEAD_BYTES: usize = 24;
+    OVERHEAD_BYTES
+        + match value {
+            Value::String(text) => text.len() + text.len() / 8,
+            Value::Array(items) => items.iter().map(size_hint_bytes).sum(),
+            Value::Object(members) => members.values().map(size_hint_bytes).sum(),
+            _ => 0,
+        }
+}
+
 /// Writes comma-separated items between two brackets.
 pub(super) fn write_bracketed_list<T, E>(
     [open, close]: &[u8; 2],
-    items: &[T],
+    items: impl IntoIterator<Item = T>,
     out: &mut Vec<u8>,
-    mut write: impl FnMut(&T, &mut Vec<u8>) -> Result<(), E>,
+    mut write: impl FnMut(T, &mut Vec<u8>) -> Result<(), E>,
 ) -> Result<(), E> {
     out.push(*open);
-    for (index, item) in items.iter().enumerate() {
+    for (index, item) in items.into_iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
