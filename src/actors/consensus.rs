@@ -299,7 +299,8 @@ impl ConsensusActor {
             let decide = |key| {
                 ProposalDecision::new(height, id, digest, at_ms, key).map_err(unavailable_error)
             };
-            let certificate = self.sign_decision(decide, signed.public_key, deadline).await?;
+            let certificate =
+                self.sign_proposal_decision(decide, signed.public_key, deadline).await?;
             let record =
                 recorded(proposal.clone(), ProposalOutcome::Committed(Box::new(certificate)))?;
             match self.persist(&record).await? {
@@ -446,7 +447,7 @@ impl ConsensusActor {
 
     /// Builds a proposal decision with `decide` and signs it with the node's active key. If the active key is no longer
     /// `key`, the decision is rebuilt for the new one.
-    async fn sign_decision(
+    async fn sign_proposal_decision(
         &self,
         decide: impl Fn(PublicKey) -> Result<ProposalDecision, ConsensusError>,
         mut key: PublicKey,

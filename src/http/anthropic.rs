@@ -31,7 +31,7 @@ use crate::http::history::{
     take_string, trailing_user_message_index,
 };
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::CompletionResponseFields;
+use crate::http::openai::shape::FinishedCompletion;
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -552,7 +552,7 @@ enum BlockDelta {
 const THINKING: &str = "thinking";
 
 /// Maps the finish reason to Anthropic's `stop_reason`.
-fn stop_reason(fields: &CompletionResponseFields) -> &'static str {
+fn stop_reason(fields: &FinishedCompletion) -> &'static str {
     match (fields.finish_reason, &fields.stop_sequence) {
         ("length", _) => "max_tokens",
         ("tool_calls", _) => "tool_use",
@@ -562,7 +562,7 @@ fn stop_reason(fields: &CompletionResponseFields) -> &'static str {
 }
 
 /// Builds Anthropic's `usage` object, where `input_tokens` excludes cached tokens.
-fn token_usage_json(parts: &CompletionResponseFields) -> Value {
+fn token_usage_json(parts: &FinishedCompletion) -> Value {
     let cached = parts.cached_tokens.unwrap_or(0);
     json!({
         "input_tokens": parts.prompt_tokens.saturating_sub(cached),
@@ -576,7 +576,7 @@ impl ResponseEncoder for AnthropicEncoder {
     fn encode(&mut self, mut finished: AnswerWithRequestChanges) -> JsonText {
         let signed = std::mem::take(&mut finished.answer.generated.reasoning_blocks);
         self.id = format!("msg_{}", finished.answer.envelope.head.id.to_hex());
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         let (usage, stop) = (token_usage_json(&parts), stop_reason(&parts));
         self.model = parts.model;
         let thoughts = Some(parts.thoughts)
@@ -641,7 +641,7 @@ impl ResponseEncoder for AnthropicEncoder {
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         let (usage, stop) = (token_usage_json(&parts), stop_reason(&parts));
         let mut events = self.close_block();
         for call in parts.calls {

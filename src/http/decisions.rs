@@ -17,7 +17,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
 };
-use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
+use crate::http::openai::shape::{BizraResponseMetadata, FinishedCompletion};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Maximum questions per request, the same as in Ollama. Each question costs one pass over the whole input.
@@ -130,7 +130,7 @@ struct DecisionModelResponseEncoder;
 
 impl ResponseEncoder for DecisionModelResponseEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         let answers: Value = serde_json::from_str(&parts.text).unwrap_or_default();
         json!({
             "model": parts.model,

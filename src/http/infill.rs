@@ -19,7 +19,7 @@ use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
 };
-use crate::http::openai::shape::{BizraResponseMetadata, CompletionResponseFields};
+use crate::http::openai::shape::{BizraResponseMetadata, FinishedCompletion};
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -155,7 +155,7 @@ struct InfillEncoder {
 impl InfillEncoder {
     fn build_response(&self, finished: AnswerWithRequestChanges) -> InfillResponse {
         let has_matched = finished.answer.generated.stop_sequence.is_some();
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         InfillResponse {
             content: parts.text,
             stop: true,

@@ -50,7 +50,7 @@ use crate::http::models::parse_model_name;
 use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbeddingOptions, parse_inputs};
 use crate::http::openai::logprobs::{ChatLogprobOptions, logprob_entries as listed_logprobs};
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::CompletionResponseFields;
+use crate::http::openai::shape::FinishedCompletion;
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -598,7 +598,7 @@ impl OllamaEncoder {
         let (first, all) = (generated.time_to_first_token, generated.duration);
         let nanos = |time: std::time::Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let (read, write) = (nanos(first), nanos(all.saturating_sub(first)));
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         self.model = parts.model;
         let call = |call: ToolCall| {
             let function = json!({ "name": call.name, "arguments": call.arguments_object() });

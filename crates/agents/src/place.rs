@@ -271,7 +271,7 @@ pub enum NextAgentStep<'a> {
     Turn(&'a AgentEvent),
     /// Sign the agent's final outcome, then call [`AgentRegistry::store_signed_agent_result`].
     Seal(&'a AgentExitResult),
-    /// Offer the agent to the destination, then [`AgentRegistry::enter_migration_commit_phase`] or [`AgentRegistry::abort_migration`].
+    /// Offer the agent to the destination, then [`AgentRegistry::mark_migration_as_committing`] or [`AgentRegistry::abort_migration`].
     Offer(&'a AgentMigrationTarget),
     /// Ask this peer whether it accepted the migrating agent, then call [`AgentRegistry::apply_migration_decision`].
     QueryDecision(&'a str),
@@ -697,7 +697,7 @@ impl AgentRegistry {
     ///
     /// # Errors
     /// When the agent is no longer leaving.
-    pub fn enter_migration_commit_phase(
+    pub fn mark_migration_as_committing(
         &self,
         snapshot: &AgentRecord,
         peer: &str,

@@ -84,7 +84,9 @@ impl fmt::Display for Tier {
 
 /// Parse error of a tier name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown tier {0:?}; expected edge|nano, local|medium, pool|large")]
+#[error(
+    "unknown tier {0:?}; expected edge, local or pool (or their aliases nano, medium or large)"
+)]
 pub struct UnknownTier(
     /// The invalid name, truncated to 32 characters.
     pub String,

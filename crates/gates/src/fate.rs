@@ -83,7 +83,7 @@ pub struct ActionCost(u64);
 
 /// Error for a cost above [`COST_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("action cost must be at most {COST_MAX}, got {0}")]
+#[error("the declared cost of an action must be at most {COST_MAX}, got {0}")]
 pub struct ActionCostTooLargeError(pub u64);
 
 impl ActionCost {

@@ -4,7 +4,7 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HexError {
     /// The hex string has the wrong number of digits.
-    #[error("expected {expected} hex digits, found {found} bytes")]
+    #[error("wrong length: expected {expected} hex digits, found {found}")]
     Length {
         /// Expected number of digits.
         expected: usize,

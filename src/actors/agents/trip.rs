@@ -194,7 +194,7 @@ impl AgentRuntime {
                 Ok(Ok((card, mut frames))) => {
                     self.journal
                         .apply_and_persist(None, |place| {
-                            place.enter_migration_commit_phase(record, &card.peer_id)
+                            place.mark_migration_as_committing(record, &card.peer_id)
                         })
                         .await?;
                     let decision = async {

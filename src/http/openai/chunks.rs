@@ -18,7 +18,7 @@ use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::shape::{
-    BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, CompletionResponseFields,
+    BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
     OpenAiUsage, build_response, now_unix_s,
 };
 use crate::http::openai::tools::OpenAiToolCall;
@@ -189,7 +189,7 @@ impl OpenAiCompletionEncoder {
 
 impl ResponseEncoder for OpenAiCompletionEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        let mut parts = CompletionResponseFields::from(finished);
+        let mut parts = FinishedCompletion::from(finished);
         parts.text.insert_str(0, &self.prompt);
         JsonText::from_serializable(&build_response(self.endpoint, parts))
     }
@@ -224,7 +224,7 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         let usage = Some(Some(OpenAiUsage::from(&parts)));
         self.head.model = parts.model;
         let mut events = String::new();

@@ -31,7 +31,7 @@ use crate::http::history::{
 };
 use crate::http::openai::logprobs::logprob_entries;
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::{CompletionResponseFields, now_unix_s};
+use crate::http::openai::shape::{FinishedCompletion, now_unix_s};
 use crate::http::openai::tools::{CUSTOM_INPUT, apply_tool_choice, parse_tool_call};
 use crate::http::parameters::GenerationParametersExt;
 
@@ -551,7 +551,7 @@ impl ResponsesEncoder {
     }
 
     /// Builds the final response object with all output items.
-    fn final_response_json(&self, parts: CompletionResponseFields) -> Value {
+    fn final_response_json(&self, parts: FinishedCompletion) -> Value {
         let is_whole = parts.finish_reason != FinishReason::Length.as_str();
         let status = if is_whole { "completed" } else { "incomplete" };
         let texts = self.items.iter().enumerate().map(|(index, (kind, text))| {
@@ -721,7 +721,7 @@ struct TextDeltaEvent {
 impl ResponseEncoder for ResponsesEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.id = finished.answer.envelope.head.id.to_hex();
-        let parts = CompletionResponseFields::from(finished);
+        let parts = FinishedCompletion::from(finished);
         let texts = [
             (OutputTextItemKind::Reasoning, parts.thoughts.clone()),
             (OutputTextItemKind::Message, parts.text.clone()),
@@ -759,7 +759,7 @@ impl ResponseEncoder for ResponsesEncoder {
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        let response = self.final_response_json(CompletionResponseFields::from(finished));
+        let response = self.final_response_json(FinishedCompletion::from(finished));
         let mut events = String::new();
         for (index, item) in response["output"].as_array().into_iter().flatten().enumerate() {
             if index >= self.items.len() {

@@ -255,7 +255,7 @@ pub(in crate::http) struct BizraResponseMetadata {
 
 /// API-independent parts of a finished answer, from which encoders build responses.
 #[derive(Debug)]
-pub(in crate::http) struct CompletionResponseFields {
+pub(in crate::http) struct FinishedCompletion {
     pub(in crate::http) id: EnvelopeId,
     pub(in crate::http) text: String,
     /// Reasoning that preceded the text.
@@ -274,7 +274,7 @@ pub(in crate::http) struct CompletionResponseFields {
     pub(in crate::http) proof: BizraResponseMetadata,
 }
 
-impl From<AnswerWithRequestChanges> for CompletionResponseFields {
+impl From<AnswerWithRequestChanges> for FinishedCompletion {
     fn from(mut finished: AnswerWithRequestChanges) -> Self {
         let id = finished.answer.envelope.head.id;
         let is_direct =
@@ -334,10 +334,9 @@ impl From<AnswerWithRequestChanges> for CompletionResponseFields {
     }
 }
 
-impl From<&CompletionResponseFields> for OpenAiUsage {
-    fn from(parts: &CompletionResponseFields) -> Self {
-        let CompletionResponseFields { prompt_tokens, cached_tokens, completion_tokens, .. } =
-            *parts;
+impl From<&FinishedCompletion> for OpenAiUsage {
+    fn from(parts: &FinishedCompletion) -> Self {
+        let FinishedCompletion { prompt_tokens, cached_tokens, completion_tokens, .. } = *parts;
         Self {
             prompt_tokens,
             completion_tokens,
@@ -351,10 +350,10 @@ impl From<&CompletionResponseFields> for OpenAiUsage {
 /// Builds the non-streaming response for `endpoint`.
 pub(super) fn build_response(
     endpoint: CompletionEndpoint,
-    fields: CompletionResponseFields,
+    fields: FinishedCompletion,
 ) -> CompletionResponse {
     let usage = OpenAiUsage::from(&fields);
-    let CompletionResponseFields {
+    let FinishedCompletion {
         id,
         text,
         thoughts,

@@ -175,7 +175,7 @@ fn an_agent_in_doubt_never_resumes_by_itself_and_gets_no_refund() {
     let mut place = home();
     let gone = turn(&mut place, &[], Ok(AgentNextAction::Go("there".into())));
     let seen = first(&place);
-    place.apply_persisted_entries(place.enter_migration_commit_phase(&seen, "peer").unwrap().rows);
+    place.apply_persisted_entries(place.mark_migration_as_committing(&seen, "peer").unwrap().rows);
     place.apply_persisted_entries(place.abort_migration(&seen, "late", 2 * TICKET_MS).rows);
     assert!(matches!(first(&place).location, AgentLocation::InDoubt(..)));
     let back = Agent { hop: 2, usage: Default::default(), ..gone.clone() };
@@ -273,7 +273,7 @@ fn a_kill_frees_the_room_of_a_visitor_whose_home_is_silent() {
         );
         if is_in_doubt {
             place.apply_persisted_entries(
-                place.enter_migration_commit_phase(place.find(id).unwrap(), "peer").unwrap().rows,
+                place.mark_migration_as_committing(place.find(id).unwrap(), "peer").unwrap().rows,
             );
         }
         let has_room = |place: &AgentRegistry| {

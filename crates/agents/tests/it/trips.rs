@@ -135,7 +135,7 @@ impl World {
                 ("refusal", place.abort_migration(&record, "refused", now_ms), None)
             }
             Message::Ready => {
-                let Ok(changes) = place.enter_migration_commit_phase(&record, &from.to_string())
+                let Ok(changes) = place.mark_migration_as_committing(&record, &from.to_string())
                 else {
                     return;
                 };

@@ -130,15 +130,15 @@ impl SpotCheckTimeBudget {
 
     /// Returns the delay until the next spot check of a peer's answer may start.
     pub fn delay_until_next_check(&self, now: Duration) -> Duration {
-        self.full_at.saturating_sub(now).saturating_sub(self.refill_time(BURST))
+        self.full_at.saturating_sub(now).saturating_sub(self.time_to_refill_budget(BURST))
     }
 
     /// Charges the time budget for a spot check that ended at `now` and lasted `elapsed`.
     pub fn spend(&mut self, now: Duration, elapsed: Duration) {
-        self.full_at = self.full_at.max(now).saturating_add(self.refill_time(elapsed));
+        self.full_at = self.full_at.max(now).saturating_add(self.time_to_refill_budget(elapsed));
     }
 
-    fn refill_time(&self, elapsed: Duration) -> Duration {
+    fn time_to_refill_budget(&self, elapsed: Duration) -> Duration {
         elapsed.saturating_mul(100) / self.percent
     }
 }

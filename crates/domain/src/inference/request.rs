@@ -883,7 +883,10 @@ mod tests {
     fn an_unknown_tier_is_refused_and_the_tiers_are_listed() {
         let raw = RawInferenceRequest { tier: Some("cloud".into()), ..raw() };
         let said = raw.validate(&RequestLimits::default()).unwrap_err().to_string();
-        assert_eq!(said, "unknown tier \"cloud\"; expected edge|nano, local|medium, pool|large");
+        assert_eq!(
+            said,
+            "unknown tier \"cloud\"; expected edge, local or pool (or their aliases nano, medium or large)"
+        );
     }
 
     #[test]

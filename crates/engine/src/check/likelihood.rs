@@ -140,7 +140,7 @@ impl GenerationHypothesis {
 
     /// Updates the estimate of how many random numbers were used, for a token sampled under a grammar. Such a token may
     /// take a second random number, and leaves the log likelihood unchanged.
-    fn advance_rng_past_grammar_token(&mut self) {
+    fn skip_rng_draws_of_constrained_token(&mut self) {
         self.forward_algorithm_step(|state| {
             if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] }
         });
@@ -348,7 +348,9 @@ pub(super) fn log_likelihood_ratio(
     let mut hypotheses = build_generation_hypotheses(sampling);
     for scored in tokens {
         if scored.is_constrained {
-            hypotheses.iter_mut().for_each(GenerationHypothesis::advance_rng_past_grammar_token);
+            hypotheses
+                .iter_mut()
+                .for_each(GenerationHypothesis::skip_rng_draws_of_constrained_token);
             continue;
         }
         let outlier = outlier_probability(scored.token, &scored.candidates);

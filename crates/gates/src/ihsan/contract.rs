@@ -105,7 +105,7 @@ pub enum InvalidOutputContract {
     #[error("an output contract must have at most {CLAUSES_MAX} clauses")]
     Clauses,
     /// A constraint on required JSON keys lists none, or too many.
-    #[error("an output contract clause must list 1 to {KEYS_MAX} required JSON keys")]
+    #[error("the list of JSON keys that the output must contain needs 1 to {KEYS_MAX} entries")]
     Keys,
     /// An excluded substring is empty, so no text can satisfy the clause.
     #[error("a forbidden substring in an output contract must not be empty")]

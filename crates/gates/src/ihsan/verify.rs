@@ -106,7 +106,7 @@ pub enum UnscoredDimensionReason {
         work: u64,
     },
     /// The input lists more than [`PROVIDERS_MAX`] model providers.
-    #[error("too many providers to measure load distribution: the limit is {PROVIDERS_MAX}")]
+    #[error("provider_counts has too many entries: the limit is {PROVIDERS_MAX} model providers")]
     TooMany,
 }
 

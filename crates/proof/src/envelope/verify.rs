@@ -349,7 +349,7 @@ fn run_checks(
     report.record_pass("time", check_freshness(&form, ttl_s, now_ms, options)?);
 
     let payload = envelope.shift_remove("payload");
-    report.record_pass("content_hash", check_content_hash(payload.as_ref(), form.content_hash)?);
+    report.record_pass("content_hash", verify_payload_hash(payload.as_ref(), form.content_hash)?);
 
     let signature = envelope.shift_remove("signature");
     let mut envelope = Value::Object(envelope);
@@ -553,7 +553,7 @@ fn describe_age(age_s: i64) -> String {
 }
 
 /// Verifies the payload hash. If the payload is withheld, returns a detail message that says so.
-fn check_content_hash(
+fn verify_payload_hash(
     payload: Option<&Value>,
     hash: Digest,
 ) -> Result<Option<String>, FailedCheck> {
