@@ -92,6 +92,8 @@ pub(super) async fn chat(
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let (parsed, chunks) = parse_chat_request(&body, &documents)?;
+    // A second copy of the conversation would stay in memory while the request is queued.
+    drop((body, documents));
     generation.generate_response(parsed, chunks).await
 }
 

@@ -290,6 +290,10 @@ fn with_middleware(app: &AppState, routes: Router<AppState>) -> Router {
 /// Merges route groups, each behind its authorization and timeout middleware.
 fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Router<AppState> {
     groups.iter().fold(Router::new(), |all, group| {
+        // Probes need no authorization and limit their own waits. The guard would be a fifth of their cost.
+        if group.is_probe && group.class == AccessClass::Open {
+            return all.merge(group.router.clone());
+        }
         let wait = group.time.timeout(&app.limits);
         let guard = from_fn_with_state(
             (app.clone(), group.class, group.allows_api_keys, wait),

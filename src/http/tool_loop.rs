@@ -2,6 +2,7 @@
 //! the results back, and returns the final answer.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use axum::response::Response;
 use bizra_domain::inference::conversation::{ChatMessage, ChatMessageRef, Role};
@@ -125,7 +126,7 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
                 if result.is_error { format!("error: {}", result.text) } else { result.text };
         }
         match &mut request.tools {
-            Some(tools) if proofs.len() < CALLS_MAX => tools.must_call = false,
+            Some(tools) if proofs.len() < CALLS_MAX => Arc::make_mut(tools).must_call = false,
             tools => *tools = None,
         }
     };

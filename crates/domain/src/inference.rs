@@ -34,6 +34,7 @@ mod error;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_proof::answer::BackendAttemptSummary;
@@ -274,7 +275,7 @@ pub struct InferenceRequest {
     /// Kind of request. Only a [`InferenceRequestKind::Chat`] has a system prompt and a history.
     pub form: InferenceRequestKind,
     /// The tools that the model may call.
-    pub tools: Option<Box<ToolCallingOptions>>,
+    pub tools: Option<Arc<ToolCallingOptions>>,
     /// Required format of the answer (structured output).
     pub format: Option<Box<StructuredOutputFormat>>,
     /// Maximum number of tokens to generate; a full context window ends the answer earlier. 0 only if just the prompt's

@@ -116,8 +116,8 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Maximum operations queued for the database writer thread: a few transactions' worth.
 const WAITING_MAX: usize = 1024;
 
-/// Page cache size. redb's default is 1 GiB.
-const CACHE_BYTES: usize = 32 << 20;
+/// Page cache size. redb's default is 1 GiB. The log is mostly written, and the system caches the file too.
+const CACHE_BYTES: usize = 8 << 20;
 
 /// Size of the probe file that tests whether the disk accepts writes again: a few transactions' worth.
 const PROBE_BYTES: usize = 1 << 20;

@@ -14,6 +14,7 @@ use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
@@ -539,7 +540,7 @@ impl LlamaServer {
             }
             rewrite_schema_for_llama_cpp(schema);
         }
-        for tool in request.tools.iter_mut().flat_map(|tools| &mut tools.tools) {
+        for tool in request.tools.iter_mut().flat_map(|tools| &mut Arc::make_mut(tools).tools) {
             rewrite_schema_for_llama_cpp(&mut tool.parameters);
         }
         let mut body = request_body("", &request, true);

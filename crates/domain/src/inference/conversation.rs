@@ -1,5 +1,7 @@
 //! Chat messages, their roles, and the kinds of request.
 
+use std::sync::Arc;
+
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::json::{JsonError, to_canonical_bytes};
 use serde::{Deserialize, Serialize};
@@ -92,7 +94,8 @@ impl Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChatMessage {
     role: Role,
-    text: String,
+    /// Shared, since each actor on the way to the backend keeps a copy of the request for retries.
+    text: Arc<String>,
     calls: Vec<ToolCall>,
     call_id: Option<String>,
     images: Vec<Image>,
@@ -141,11 +144,12 @@ impl ChatMessage {
 
     /// Appends the text, reasoning, tool calls and images of `next`. An empty line separates two texts.
     pub fn append(&mut self, next: Self) {
-        for (own, more) in [(&mut self.text, next.text), (&mut self.reasoning, next.reasoning)] {
+        let text = Arc::make_mut(&mut self.text);
+        for (own, more) in [(text, &*next.text), (&mut self.reasoning, &next.reasoning)] {
             if !own.is_empty() && !more.is_empty() {
                 own.push_str(EMPTY_LINE);
             }
-            own.push_str(&more);
+            own.push_str(more);
         }
         self.calls.extend(next.calls);
         self.images.extend(next.images);
@@ -154,12 +158,12 @@ impl ChatMessage {
     /// Replaces the text.
     #[must_use]
     pub fn with_text(self, text: impl Into<String>) -> Self {
-        Self { text: text.into(), ..self }
+        Self { text: Arc::new(text.into()), ..self }
     }
 
     /// Calls `edit` for every text of the message; see [`InferenceRequest::for_each_outbound_text_mut`].
     pub(super) fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
-        edit(None, &mut self.text);
+        edit(None, Arc::make_mut(&mut self.text));
         edit(None, &mut self.reasoning);
         self.calls
             .iter_mut()
@@ -168,7 +172,14 @@ impl ChatMessage {
 
     fn from_role_and_text(role: Role, text: impl Into<String>) -> Self {
         let (calls, images) = (Vec::new(), Vec::new());
-        Self { role, text: text.into(), calls, call_id: None, images, reasoning: String::new() }
+        Self {
+            role,
+            text: Arc::new(text.into()),
+            calls,
+            call_id: None,
+            images,
+            reasoning: String::new(),
+        }
     }
 
     /// Role of the author.
@@ -214,7 +225,7 @@ impl ChatMessage {
     /// Number of characters in the text, the reasoning and the tool calls.
     pub fn char_count(&self) -> usize {
         let calls = self.calls.iter().flat_map(|call| [&call.name, &call.arguments]);
-        calls.chain([&self.text, &self.reasoning]).map(|text| text.chars().count()).sum()
+        calls.chain([&*self.text, &self.reasoning]).map(|text| text.chars().count()).sum()
     }
 }
 
@@ -322,7 +333,8 @@ impl InferenceRequest {
             return 0;
         }
         self.estimated_prompt_tokens = None;
-        let history = self.history.iter_mut().map(|it| (&mut it.text, &mut it.images));
+        let history =
+            self.history.iter_mut().map(|it| (Arc::make_mut(&mut it.text), &mut it.images));
         let mut count = 0;
         for (text, images) in history.chain([(&mut self.prompt, &mut self.images)]) {
             count += images.len();

@@ -1,6 +1,7 @@
 //! Rules for requests that go to an external backend.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde_json::Value;
 
@@ -91,7 +92,7 @@ impl InferenceRequest {
             edit(None, text);
         }
         self.history.iter_mut().for_each(|turn| turn.for_each_text_mut(edit));
-        for tool in self.tools.iter_mut().flat_map(|it| &mut it.tools) {
+        for tool in self.tools.iter_mut().flat_map(|it| &mut Arc::make_mut(it).tools) {
             tool.description.iter_mut().for_each(|text| edit(None, text));
             edit_json_strings(None, &mut tool.parameters, edit);
         }

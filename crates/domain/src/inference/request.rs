@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
@@ -396,7 +397,7 @@ impl RawInferenceRequest {
         }
         let logprobs = validate_logprobs(self.top_logprobs, self.has_prompt_logprobs)?;
         Ok(InferenceRequest {
-            tools: tools.map(Box::new),
+            tools: tools.map(Arc::new),
             format: self.format.map(Box::new),
             call_id: self.call_id,
             images: self.images,

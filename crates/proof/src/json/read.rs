@@ -121,11 +121,13 @@ pub(super) struct JsonReader<'a> {
     at: usize,
     depth: usize,
     depth_max: usize,
+    /// Buffer in which strings with escapes are decoded, so that each is allocated once and at its final size.
+    decoded: String,
 }
 
 impl<'a> JsonReader<'a> {
     pub(super) fn new(text: &'a str, depth_max: usize) -> Self {
-        Self { text, at: 0, depth: 0, depth_max }
+        Self { text, at: 0, depth: 0, depth_max, decoded: String::new() }
     }
 
     /// Parses the whole input as one value.
@@ -257,13 +259,15 @@ impl<'a> JsonReader<'a> {
             self.at += 1;
             return Ok(Cow::Borrowed(plain));
         }
-        let mut read = String::new();
+        let mut read = std::mem::take(&mut self.decoded);
+        read.clear();
         self.parse_string_rest(plain, |part| {
             if should_decode {
                 read.push_str(part);
             }
         })?;
-        Ok(Cow::Owned(read))
+        self.decoded = read;
+        Ok(Cow::Owned(self.decoded.clone()))
     }
 
     /// Consumes the run of unescaped characters at the cursor.
