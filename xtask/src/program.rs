@@ -47,7 +47,8 @@ pub(crate) fn ensure_venv(place: &str, wanted: &str, packages: &[&str]) -> Resul
     }
     let here = Path::new(".");
     run(Path::new("python3"), &["-m", "venv", "--clear", &place.display().to_string()], here)?;
-    let pip = ["-m", "pip", "--disable-pip-version-check", "install", "--no-input"];
+    // Most installed modules are never imported, and compiling them all takes minutes.
+    let pip = ["-m", "pip", "--disable-pip-version-check", "install", "--no-input", "--no-compile"];
     run(&python, &[&pip[..], packages].concat(), here)?;
     fs::write(&ready, wanted).map_err(|error| error.to_string())?;
     Ok(python)

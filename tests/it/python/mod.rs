@@ -96,7 +96,8 @@ fn environment() -> Result<PathBuf, String> {
     run("python3", venv.into_iter().chain([place.display().to_string()]))?;
     let list = script("requirements.txt").display().to_string();
     let install = ["-m", "pip", "install", "--quiet", "--no-input", "--disable-pip-version-check"];
-    let install = install.map(String::from).into_iter().chain(["-r".to_owned(), list]);
+    // Most installed modules are never imported, and compiling them all takes minutes.
+    let install = install.into_iter().chain(["--no-compile", "-r", &list]).map(String::from);
     run(&python.display().to_string(), install)?;
     fs::write(ready, "").map_err(|error| error.to_string())?;
     Ok(python)
