@@ -171,7 +171,8 @@ async fn reactivate_key(
 
 /// Revokes an API key.
 ///
-/// WebSockets opened with the key are closed, and its documents and preferences are deleted. Revocation works even if the disk is full.
+/// WebSockets opened with the key are closed, and its documents and preferences are deleted. Revocation works even if
+/// the disk is full.
 #[utoipa::path(
     delete,
     path = "/api/v1/keys/{name}",
@@ -185,6 +186,9 @@ async fn revoke_api_key(
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
     app.handles.accounts.notify_revocation();
+    if revoked.terms.member.is_some() {
+        return Ok(Json(revoked));
+    }
     // A later key of the same name may belong to another person.
     let subject = PreferenceSubjectId::of_key(Some(&revoked.name));
     let forgotten =

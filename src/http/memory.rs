@@ -22,6 +22,7 @@ use bizra_domain::pattern::sources::{
 };
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternError, RECALL_MAX};
 use bizra_domain::rate::ClientIdentity;
+use bizra_os::clock;
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
 use hyper::http::request::Parts;
@@ -85,6 +86,16 @@ fn account_of(app: &AppState, client: ClientIdentity) -> Result<MemoryAccount, A
     Ok(app.handles.accounts.budgets().memory_account(client).ok_or(ApiKeyDenial::Key)?)
 }
 
+/// Applies the limits of the client's API key before a model works for it, and returns its account.
+fn admit(
+    app: &AppState,
+    client: ClientIdentity,
+    is_counted: bool,
+) -> Result<MemoryAccount, ApiError> {
+    app.handles.accounts.budgets().admit_without_tokens(client, is_counted, clock::now_ms())?;
+    account_of(app, client)
+}
+
 /// Lists the caller's documents.
 #[utoipa::path(get, path = DOCUMENTS, responses((status = 200, body = DocumentListResponse)))]
 async fn list_documents(
@@ -134,7 +145,7 @@ async fn add_document(
 ) -> Result<Response, ApiError> {
     let AddDocumentRequest { name, text, data, stream } =
         read_json_body_with_limit(request, app.limits.prompt_bytes_max, &app.limits).await?;
-    let document = DocumentId::new(&account_of(&app, client)?, &name)?;
+    let document = DocumentId::new(&admit(&app, client, true)?, &name)?;
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
     let work = Box::pin(async move {
@@ -244,7 +255,7 @@ async fn delete_document(
 async fn search_memory(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    CallerAccount(account): CallerAccount,
+    IdentifiedClient(client): IdentifiedClient,
     JsonBody(MemorySearchRequest { query, limit }): JsonBody<MemorySearchRequest>,
 ) -> Result<Json<MemorySearchResponse>, ApiError> {
     if !(1..=CONTENT_BYTES_MAX).contains(&query.len()) {
@@ -253,6 +264,7 @@ async fn search_memory(
     }
     let limit = Some(limit.unwrap_or(SOURCES_PER_TURN)).filter(|it| (1..=RECALL_MAX).contains(it));
     let limit = limit.ok_or(PatternError::Limit)?;
+    let account = admit(&app, client, true)?;
     let found =
         app.handles.pattern_memory.search_sources(deadline, account, query, limit).await??;
     let sources = found.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
@@ -270,7 +282,7 @@ pub(super) async fn add_sources_to_chat(
     request: &mut InferenceRequest,
 ) -> Result<PromptSources, ApiError> {
     let (account, deadline) =
-        (account_of(app, client)?, deadline.capped_to_timeout(app.limits.act_timeout));
+        (admit(app, client, false)?, deadline.capped_to_timeout(app.limits.act_timeout));
     let models = app.allowed_models(client, deadline).await?;
     let model = match &request.model {
         Some(name) => find_model(&models, name),

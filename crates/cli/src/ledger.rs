@@ -50,7 +50,7 @@ pub(super) enum KeysCommand {
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Revoke an API key immediately; its recorded usage is kept
+    /// Revoke an API key immediately, and delete its documents and preferences; its usage is kept
     Revoke {
         /// Key name
         name: String,

@@ -47,9 +47,9 @@ const LOSS: &str = "loss";
 /// Metadata key for the id of the transparency log: 128 random bits in hex.
 const LOG: &str = "log";
 
-/// Current format version. Version 2 added log compression and pruning, 3 the transparency log, and 4 the write-ahead
-/// log, which earlier versions would overlook.
-const FORMAT_CURRENT: u64 = 4;
+/// Current format version. Version 2 added log compression and pruning, 3 the transparency log, 4 the write-ahead
+/// log, which earlier versions would overlook, and 5 private documents, which they would show to every caller.
+const FORMAT_CURRENT: u64 = 5;
 
 /// Error text for an unreadable store file.
 pub(super) const DAMAGED: &str = "the file is damaged, or was copied while its node was running; restore a backup \
@@ -103,9 +103,9 @@ pub(super) struct StoreMetadata {
 }
 
 impl StoreMetadata {
-    /// Whether the database tables have the current layout, which format versions 3 and 4 share.
+    /// Whether the database tables have the current layout, which format versions from 3 on share.
     pub(super) fn has_current_table_layout(&self) -> bool {
-        matches!(self.format, Some(3 | FORMAT_CURRENT))
+        matches!(self.format, Some(3..=FORMAT_CURRENT))
     }
 
     pub(super) fn read(db: &Database) -> Result<Self, redb::Error> {
@@ -152,7 +152,7 @@ pub(super) fn open_and_migrate_database(
                  {FORMAT_CURRENT}); reinstall that version, or restore an earlier backup"
             ));
         }
-        Some(FORMAT_CURRENT) => {
+        Some(4..) => {
             let bytes =
                 (io_backend.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
             let read = db.begin_read().map_err(|error| error.to_string())?;

@@ -49,7 +49,8 @@ const JOBS_MAX: usize = BATCH_MAX;
 pub struct PatternServiceDeps {
     /// Persists the patterns.
     pub store: Arc<Store>,
-    /// Embeds texts that come without an embedding. An installed embedding model takes the place of the n-gram embedder.
+    /// Embeds texts that come without an embedding. An installed embedding model takes the place of the n-gram embedder,
+    /// unless patterns use that already.
     pub embedder: Arc<dyn Embed>,
     /// Models and limits for documents.
     pub documents: DocumentDeps,
@@ -80,6 +81,8 @@ pub struct PatternService {
     computing: Arc<Semaphore>,
     /// One permit for embedding a batch of chunks, so that a search waits for one batch however many uploads there are.
     uploading: Semaphore,
+    /// Per account with an upload in progress, a lock at which its further uploads wait.
+    uploads: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
 }
 
 /// In-memory pattern table and write queue position, which only one writer may access at a time.
@@ -106,6 +109,7 @@ impl PatternService {
             source_history: Mutex::default(),
             computing,
             uploading: Semaphore::new(1),
+            uploads: Mutex::default(),
         }
     }
 
@@ -158,7 +162,12 @@ impl PatternService {
         if drafts.iter().all(|lesson| lesson.embedding().is_some()) {
             return Ok(drafts);
         }
-        if self.parts.embedder.id().name == ngram::NAME
+        // A pattern's id depends on its embedder, so with another one a known text would be learned anew.
+        let own = self.parts.embedder.id();
+        let is_in_use =
+            self.view.load().indexes.iter().any(|(id, it)| **id == *own && !it.is_empty());
+        if own.name == ngram::NAME
+            && !is_in_use
             && let Some(model) = self.choose_embedder(&self.installed_encoders().await?)
         {
             let missing = drafts.iter().filter(|it| it.embedding().is_none());

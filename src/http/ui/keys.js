@@ -148,8 +148,8 @@ function Revoke({ apiKey: { name, terms }, onClose }) {
   return html`<${FormDialog} title="Revoke ${name}?" verb="Revoke" isDestructive onSubmit=${submit} onClose=${onClose}>
     ${terms.member
       ? html`<p>The default limits for members then apply to this member again.</p>`
-      : html`<p>Clients that use this key are rejected at once. This cannot be undone.</p>
-        <${Checkbox} name="erase">Also erase the envelopes of its answers<//>`}
+      : html`<p>Clients that use this key are rejected at once, and its documents and preferences are deleted. This cannot be undone.</p>
+        <${Checkbox} name="erase">Also erase the envelopes of its answers, and its conversations<//>`}
   <//>`;
 }
 

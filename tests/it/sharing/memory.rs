@@ -131,6 +131,28 @@ async fn documents_are_private_to_their_account() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_owners_documents_stay_private_while_the_last_key_is_replaced() {
+    let team = start(|_| {}).await;
+    add(&team.owner, "house.md", BOILER).await;
+    for name in ["alice", "bob"] {
+        team.owner.delete(&format!("/keys/{name}")).await.unwrap();
+    }
+    assert!(names(&team.without_key()).await.is_empty());
+    assert_eq!(team.without_key().get("/patterns/stats").await.1["embedders"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn memory_work_counts_once_against_a_keys_rate_limit() {
+    let team = start(|_| {}).await;
+    let secret = key(&team.owner, "carol", json!({ "requests_per_minute": 2 })).await;
+    let carol = Client::with_token(team.node.address(), &secret);
+    add(&carol, "house.md", BOILER).await;
+    ok(&carol.at_root(), "/v1/chat/completions", chat(&[message("user", BOILER)])).await;
+    let (status, refusal) = carol.post("/memory/search", &json!({ "query": BOILER })).await;
+    assert_eq!((status, &refusal["code"]), (429, &json!("KEY_RATE_LIMITED")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_prompt_extends_the_previous_one_and_can_be_proven() {
     let team = start(|_| {}).await;
     let client = team.alice.at_root();

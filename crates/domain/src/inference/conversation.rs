@@ -193,7 +193,7 @@ impl ChatMessage {
     }
 
     pub(crate) fn text_mut(&mut self) -> &mut String {
-        &mut self.text
+        Arc::make_mut(&mut self.text)
     }
 
     /// Reasoning of an assistant turn, as the client sent it back; otherwise empty.

@@ -122,6 +122,8 @@ pub struct ApiKeyRegistry {
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
     /// are excluded.
     holders: HashMap<ClientIdentity, String>,
+    /// Whether `holders` has had an entry since the node started.
+    has_had_holders: bool,
     day: u32,
     today: HashMap<String, DailyTokenUsage>,
     /// Default limits for federation members that have no API key of their own.
@@ -155,6 +157,7 @@ impl ApiKeyRegistry {
     /// requests.
     pub fn replace_keys(&mut self, stored: Self) {
         (self.keys, self.holders) = (stored.keys, stored.holders);
+        self.has_had_holders |= stored.has_had_holders;
     }
 
     /// Iterates over all keys.
@@ -197,6 +200,7 @@ impl ApiKeyRegistry {
     /// Adds or replaces a key that has passed [`ApiKeyRegistry::validate_key`].
     pub fn insert(&mut self, key: StoredApiKey) {
         if key.terms.member.is_none() {
+            self.has_had_holders = true;
             self.holders.insert(client_id_from_key_digest(&key.digest), key.ledger_account());
         }
         self.keys.insert(key.ledger_account(), key);
@@ -226,8 +230,9 @@ impl ApiKeyRegistry {
     pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
         match (client, owner) {
             (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
-            // A node without keys has a single user, who does not always send the token.
-            (ClientIdentity::Anonymous, None | Some(OWNER)) => self.holders.is_empty(),
+            // A node without keys has a single user, who does not always send the token. Until a restart, that
+            // does not hold for one whose last key was revoked, since it is usually about to be replaced.
+            (ClientIdentity::Anonymous, None | Some(OWNER)) => !self.has_had_holders,
             (_, owner) => self
                 .account_of(client)
                 .is_some_and(|it| Some(&*client_storage_id(client, &it)) == owner),
@@ -311,6 +316,34 @@ impl ApiKeyRegistry {
         }
         spending.reserved += reservation.reserved_tokens();
         Ok(reservation)
+    }
+
+    /// Applies a key's rate limit and budget to work that uses no tokens, such as a search. Unless `is_counted`, the work
+    /// is part of a request that is counted later.
+    ///
+    /// # Errors
+    /// [`ApiKeyDenial`].
+    pub fn admit_without_tokens(
+        &mut self,
+        client: ClientIdentity,
+        is_counted: bool,
+        now_ms: i64,
+    ) -> Result<(), ApiKeyDenial> {
+        let account = self.account_of(client).ok_or(ApiKeyDenial::Key)?;
+        let before = self.today.get(&account).map_or(0, |it| it.full_at_us);
+        match self.reserve(
+            client,
+            UsageUpperBound { model: None, input_max: 0, output_max: 1 },
+            now_ms,
+        ) {
+            Ok(reservation) => self.settle_reservation(&reservation, 0),
+            Err(ApiKeyDenial::Reserved) => {}
+            Err(denial) => return Err(denial),
+        }
+        if let Some(usage) = self.today.get_mut(&account).filter(|_| !is_counted) {
+            usage.full_at_us = before;
+        }
+        Ok(())
     }
 
     /// Releases a reservation and charges `tokens`, which is 0 if the request failed.

@@ -11,6 +11,9 @@ use crate::pattern::{
     PatternTags, RECALL_MAX, SIMILAR_PATTERNS_MAX, SIMILARITY_DEFAULT,
 };
 
+/// Limit on the chunks of all accounts, as a multiple of one account's quota. Their vectors are all in memory.
+const FULL_ACCOUNTS_MAX: usize = 16;
+
 /// A validated similarity search over stored patterns.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RecallQuery {
@@ -175,7 +178,7 @@ impl PatternTableSnapshot {
         let Some(index) = self.index_for_embedder(embedding.embedder()) else { return Vec::new() };
         let mut hits =
             index.find_near_duplicates(embedding.unit_vector(), SIMILAR_PATTERNS_MAX + 1);
-        hits.retain(|hit| hit.pattern.id != excluded_id && hit.pattern.document.is_none());
+        hits.retain(|hit| hit.pattern.id != excluded_id);
         to_near_duplicates(hits)
     }
 
@@ -220,7 +223,7 @@ impl PatternTableSnapshot {
         by_name.into_values().collect()
     }
 
-    /// Checks that an account has at most `max` chunks once `document` has `chunks` of them.
+    /// Checks that an account has at most `max` chunks, and the node sixteen times that, once `document` has `chunks` of them.
     ///
     /// # Errors
     /// [`PatternError::DocumentsFull`].
@@ -230,22 +233,32 @@ impl PatternTableSnapshot {
         chunks: usize,
         max: usize,
     ) -> Result<(), PatternError> {
-        let others =
-            self.chunks_of(&document.account).filter(|(it, _)| it.name != document.name).count();
-        let free = max.saturating_sub(others);
+        let replaced =
+            self.chunks_of(&document.account).filter(|(it, _)| it.name == document.name).count();
+        let own = self.account_chunks.get(&document.account).map_or(0, |it| it - replaced);
+        let all = self.account_chunks.values().sum::<usize>() - replaced;
+        let free =
+            max.saturating_sub(own).min(max.saturating_mul(FULL_ACCOUNTS_MAX).saturating_sub(all));
         if chunks > free { Err(PatternError::DocumentsFull { chunks, free, max }) } else { Ok(()) }
     }
 
     /// Computes statistics at `now_ms`.
     pub fn stats(&self, now_ms: i64) -> PatternMemoryStats {
-        let count =
-            |index: &VectorIndex| index.patterns().filter(|it| it.document.is_none()).count();
+        // Chunks are left out, or the statistics would show other accounts' uploads.
+        let visible = self.indexes.iter().filter_map(|(id, index)| {
+            let count = index.patterns().filter(|it| it.document.is_none()).count();
+            (count > 0 || index.is_empty()).then_some((id, index, count))
+        });
+        let visible: Vec<_> = visible.collect();
         let mut figures = PatternMemoryStats {
             held: self.held,
             sources: self.sources,
             bounds: self.bounds,
-            embedders: self.indexes.iter().map(|(id, it)| (Arc::clone(id), count(it))).collect(),
-            index_bytes: self.indexes.iter().map(|(_, index)| index.memory_bytes()).sum(),
+            embedders: visible.iter().map(|(id, _, count)| (Arc::clone(id), *count)).collect(),
+            index_bytes: visible
+                .iter()
+                .map(|(_, it, count)| it.memory_bytes() * *count as u64 / it.len().max(1) as u64)
+                .sum(),
             elevated: 0,
             pinned: 0,
             candidates: 0,

@@ -164,11 +164,11 @@ async fn a_store_of_a_later_version_is_left_alone() {
     let db = Database::create(dir.path().join(FILE)).unwrap();
     let write = db.begin_write().unwrap();
     let about: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
-    write.open_table(about).unwrap().insert("format", "5").unwrap();
+    write.open_table(about).unwrap().insert("format", "6").unwrap();
     write.commit().unwrap();
     drop(db);
     let error = Store::open(dir.path(), 0).unwrap_err().to_string();
-    assert!(error.contains("written by a newer version of the node (format 5"), "{error}");
+    assert!(error.contains("written by a newer version of the node (format 6"), "{error}");
 }
 
 #[tokio::test]

@@ -54,6 +54,13 @@ impl PatternService {
         if text.trim().is_empty() || text.len() > TEXT_BYTES_MAX {
             return Err(PatternError::DocumentSize { found: text.trim_start().len() }.into());
         }
+        // One at a time, or many uploads would all pass the quota check and crowd out other accounts.
+        let lock = {
+            let mut uploads = lock_ignoring_poison(&self.uploads);
+            uploads.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(uploads.entry(document.account.clone()).or_default())
+        };
+        let _upload = lock.lock().await;
         let encoders = self.installed_encoders().await?;
         let embedder =
             self.choose_embedder(&encoders).ok_or(PatternMemoryError::NoEmbeddingModel)?;

@@ -142,8 +142,10 @@ impl VectorIndex {
             let products = &mut products[..block.scales.len()];
             arch.dispatch(|| block.prefix_dot_products(&probe, products));
             let rows = products.iter().zip(&block.scales).zip(segment.patterns.iter()).enumerate();
-            let may_be = rows.filter(|(_, ((head, mark), _))| {
+            let may_be = rows.filter(|(_, ((head, mark), pattern))| {
+                // A private chunk that displaced a result would reveal itself.
                 probe.row_may_be_within_distance(distance, **head, mark)
+                    && pattern.document.is_none()
             });
             best.extend(may_be.map(|(at, (_, pattern))| {
                 let (pattern, row) = (Arc::clone(pattern), number * SEGMENT_ROWS + at);
