@@ -37,14 +37,14 @@ const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node with an HTTP server, or one that only this process can call.
 #[derive(Debug)]
 enum NodeInstance {
-    WithHttp(Node),
+    WithHttp(Box<Node>),
     InProcess(InProcessNode),
 }
 
 impl NodeInstance {
     async fn start(config: Config, is_open: bool) -> Result<Self, StartError> {
         Ok(match is_open {
-            true => Self::WithHttp(node::start(config).await?),
+            true => Self::WithHttp(Box::new(node::start(config).await?)),
             false => Self::InProcess(node::start_in_process(config).await?),
         })
     }
