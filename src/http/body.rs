@@ -3,6 +3,7 @@
 pub(super) mod budget;
 mod strict;
 
+use std::collections::BTreeMap;
 use std::io::{self, Write};
 
 use axum::body::Body as AxumBody;
@@ -15,7 +16,7 @@ use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
 use hyper::body::Body as _;
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use hyper::{HeaderMap, StatusCode};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -64,7 +65,8 @@ impl FromRequest<AppState> for JsonObjectBody {
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
         let parse = |format, bytes: &[u8]| match parse_request_body(format, bytes)? {
             object @ Value::Object(_) => Ok(object),
-            other => deserialize_value(&other).map(Value::Object),
+            // For its error. `serde_json::Map` would accept null.
+            other => deserialize_value::<BTreeMap<String, IgnoredAny>>(&other).map(|_| other),
         };
         read_and_parse(request, app.limits.body_bytes_max, &app.limits, parse).await.map(Self)
     }
