@@ -173,6 +173,15 @@ async fn run_command(
         }
         ("model" | "load", model) => {
             let model = canonical_name(model);
+            let listed = conversation.client.models().await?;
+            if listed.iter().any(|it| {
+                is_same_model(&it.name, &model)
+                    && !it.capabilities.iter().any(|it| it == "completion")
+            }) {
+                return Err(CliError::Usage(
+                    "this model cannot chat; /model lists those that can".to_owned(),
+                ));
+            }
             let name = load_model(&conversation.client, &model).await?;
             conversation.switch_model(model);
             format!("Continuing with {name}.")

@@ -1,7 +1,7 @@
 // Form for the next message, with its images, the choice of model, and the use of the context window.
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { ChatSettings } from "./chat-settings.js";
-import { changeSettings } from "./conversation.js";
+import { changeSettings, usesMemory } from "./conversation.js";
 import { direction } from "./direction.js";
 import { ask } from "./generation.js";
 import { Icon, IconButton } from "./icons.js";
@@ -87,8 +87,8 @@ export function Composer({ chat, models, payload }) {
           <input ref=${filePicker} type="file" accept="image/*" multiple hidden aria-label="Images" onChange=${pick} />
           <${IconButton} icon="image" label="Add images" onClick=${() => filePicker.current.click()} />`}
         <${IconButton} icon="settings" label="Settings" class=${isCustomized ? "active" : ""} onClick=${() => setShowsSettings(true)} />
-        <button type="button" role="switch" aria-checked=${String(Boolean(settings.usesMemory))} title="Answer from your documents, with sources"
-          onClick=${() => changeSettings(chat, { usesMemory: !settings.usesMemory })}><${Icon} name="memory" />Memory</button>
+        <button type="button" role="switch" aria-checked=${String(usesMemory(settings))} title="Answer from your documents, with sources"
+          onClick=${() => changeSettings(chat, { usesMemory: !usesMemory(settings) })}><${Icon} name="memory" />Memory</button>
         <select aria-label="Model" value=${settings.model} onChange=${(event) => changeSettings(chat, { model: event.target.value })}>
           <option value="auto">Any model</option>
           ${names.map((name) => html`<option value=${name}>${name}</option>`)}

@@ -7,7 +7,7 @@
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
 // `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt and `tools` of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
-import { NodeError, act, hasSignedOut, shared } from "./node.js";
+import { NodeError, account, act, hasSignedOut, shared } from "./node.js";
 import { download } from "./words.js";
 
 export const TITLE_CHARS_MAX = 200;
@@ -19,7 +19,7 @@ export const listVersion = shared(0);
 /** Conversations whose last save failed. */
 export const unsavedChats = shared([]);
 
-/** Conversations in memory: the open one, and those with work in progress or unsaved messages. */
+/** Conversations in memory: the open one, and those with work in progress, a draft or unsaved messages. */
 const chats = new Set();
 let lastOpened = null;
 
@@ -81,7 +81,7 @@ function find(id) {
 /** Opens the conversation `id`: an empty one for "new", and the previous one for no id. */
 export function openChat(id) {
   lastOpened = id && id !== "new" ? find(id) : (!id && lastOpened) || create({ id: randomId() });
-  for (const chat of chats) if (chat !== lastOpened && isSettled(chat)) chats.delete(chat);
+  for (const chat of chats) if (chat !== lastOpened && isSettled(chat) && !(chat.draft && chat.get().revision > 0)) chats.delete(chat);
   return lastOpened;
 }
 
@@ -136,6 +136,9 @@ export function saveAsNew(chat) {
   chat.saved = chat.saved.then(() => update(chat, { id: randomId(), revision: 0 }));
   return save(chat);
 }
+
+/** Whether a conversation with these settings answers from memory. The API key decides until the user has. */
+export const usesMemory = (settings) => settings.usesMemory ?? account.get()?.usesMemory ?? false;
 
 export function changeSettings(chat, part) {
   if (part.model) localStorage.setItem(MODEL_STORAGE_KEY, part.model);
@@ -200,15 +203,20 @@ export async function remove(id) {
   if (chat === lastOpened) location.replace("#talk/new");
 }
 
+/** Returns the numbers of the sources that `text` cites, as in [1] or [2, 3]. */
+export const citedNumbers = (text) => new Set(text.match(/\[\d+(, *\d+)*\]/g)?.join().match(/\d+/g).map(Number));
+
 /** Downloads the shown messages as Markdown ("md"), or everything as the API's JSON ("json"). */
 export async function exportChat(id, format) {
   const state = (await loaded(id)).get();
   const name = `${state.title.replace(/[^\p{L}\p{M}\p{N}]+/gu, "-").replace(/^-|-$/g, "") || "conversation"}.${format}`;
   if (format === "json") return download(name, "application/json", JSON.stringify(contentOf(state), null, 2));
-  const section = ({ role, text, calls = [] }) => [
+  const section = ({ role, text, calls = [], proof }) => [
     `## ${role === "user" ? "User" : "Assistant"}`,
     text,
     ...calls.map((call) => `Tool call \`${call.name}\`:\n\n${`${call.arguments}\n${call.result ?? ""}`.replace(/^/gm, "    ")}`),
+    ...(proof?.memory?.sources ?? []).filter(({ number }) => citedNumbers(text).has(number))
+      .map((source) => `[${source.number}] ${source.document ?? "Saved note"}:\n\n${source.text.replace(/^/gm, "> ")}`),
   ];
   const system = state.settings.system ? ["## System", state.settings.system] : [];
   const sections = branch(state.messages, state.leaf).flatMap((at) => section(state.messages[at]));

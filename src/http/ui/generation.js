@@ -1,5 +1,5 @@
 // Generates the answers of a conversation, and runs the tools that the model calls.
-import { append, branch, changeMessage, save, update } from "./conversation.js";
+import { append, branch, changeMessage, save, update, usesMemory } from "./conversation.js";
 import { NodeError, act, events } from "./node.js";
 
 /** Maximum rounds of tool calls per question. After that, the model must answer without tools. */
@@ -53,8 +53,8 @@ export function promptOf(messages, at) {
 
 /** Streams a completion into the message `at`. */
 async function stream(chat, at, signal) {
-  const { messages, settings: { model, sampling, usesMemory } } = chat.get();
-  const request = { model, ...sampling, ...promptOf(messages, at), stream: true, bizra: usesMemory ? { memory: true } : undefined };
+  const { messages, settings } = chat.get();
+  const request = { model: settings.model, ...settings.sampling, ...promptOf(messages, at), stream: true, bizra: { memory: usesMemory(settings) } };
   const response = await act("POST", "/v1/chat/completions", request, signal);
   const answer = { text: "" };
   let timer = null;

@@ -39,7 +39,10 @@ async function upload(file, signal) {
 function addFiles(files) {
   for (const file of files) {
     const cancel = new AbortController();
-    uploads.set([...uploads.get().filter((it) => !(it.error && it.file.name === file.name)), { file, cancel }]);
+    const others = uploads.get().filter((it) => !(it.error && it.file.name === file.name));
+    const error = others.some((it) => it.file.name === file.name) && new Error("A file of this name is being added already. Rename this one.");
+    uploads.set([...others, { file, cancel, error }]);
+    if (error) continue;
     queue = queue.then(() => upload(file, cancel.signal)).then(
       () => (dismiss(file), revision.set(revision.get() + 1)),
       (error) => update(file, { error }),
@@ -59,7 +62,7 @@ const Upload = ({ file, cancel, progress, error }) => html`<li class="row">
 
 function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
   const [error, setError] = useState(null);
-  const remove = () => confirm(`Delete ${name}?`) &&
+  const remove = () => confirm(`Delete ${name}? Conversations keep the passages that their answers used.`) &&
     act("DELETE", `${DOCUMENTS}/${encodeURIComponent(name)}`).then(() => revision.set(revision.get() + 1), setError);
   return html`<li class="row">
     <div>

@@ -1,6 +1,6 @@
 // One message of a conversation. An answer shows its reasoning, tool calls, sources and proof.
 import { Component, html, useEffect, useRef, useState } from "./preact.js";
-import { branch, showVersion } from "./conversation.js";
+import { branch, citedNumbers, showVersion } from "./conversation.js";
 import { direction } from "./direction.js";
 import { answer, ask, promptOf } from "./generation.js";
 import { IconButton } from "./icons.js";
@@ -27,14 +27,14 @@ function ToolCall({ call: { name, arguments: json, result, isError }, isRunning 
 }
 
 /** Passages of the user's documents that the model was given. It cites them by number. */
-function Sources({ sources, text }) {
-  if (sources.length === 0) return html`<p class="quiet">Memory had nothing that matches this question.</p>`;
-  const cited = new Set(text.match(/\[\d+(, *\d+)*\]/g)?.join().match(/\d+/g));
+function Sources({ chat, at, sources, text }) {
+  const cited = citedNumbers(text);
   // Sources of earlier questions stay in the prompt, and were listed under their own answers.
-  const latestTurn = Math.max(...sources.map((it) => it.turn));
-  const shown = sources.filter(({ number, turn }) => turn === latestTurn || cited.has(String(number)));
+  const ownTurn = promptOf(chat.get().messages, at).messages.filter(({ role }) => role === "user").length - 1;
+  const shown = sources.filter(({ number, turn }) => turn === ownTurn || cited.has(number));
+  if (shown.length === 0) return html`<p class="quiet">Memory added nothing for this question.</p>`;
   return html`<div class="sources" role="group" aria-label="Sources">${shown.map((source) => html`
-    <${Disclosure} class="source" summary=${html`<span>[${source.number}] <bdi>${source.document ?? "Saved note"}</bdi>${cited.has(String(source.number)) ? "" : " (not cited)"}</span>`}>
+    <${Disclosure} class="source" summary=${html`<span>[${source.number}] <bdi>${source.document ?? "Saved note"}</bdi>${cited.has(source.number) ? "" : " (not cited)"}</span>`}>
       <p dir=${direction(source.text)}>${source.text}</p>
     <//>`)}
   </div>`;
@@ -173,7 +173,7 @@ function Answer(props) {
     <${Markdown} key="text" text=${text} />
     ${isThinking && !reasoning && html`<p class="waiting">Thinking</p>`}
     ${calls?.map((call) => html`<${ToolCall} call=${call} isRunning=${isRunning} />`)}
-    ${proof?.memory && !calls && html`<${Sources} sources=${proof.memory.sources} text=${text} />`}
+    ${proof?.memory && !calls && html`<${Sources} chat=${chat} at=${at} sources=${proof.memory.sources} text=${text} />`}
     ${error && html`<p class="problem" role="alert">${error}</p>`}
     ${note && html`<p class="quiet">${note}</p>`}
     ${!isRunning && html`<div class="answer-footer">

@@ -230,6 +230,12 @@ def memory(page: Page, url: str, key: str) -> None:
     sources.get_by_text("[1] house.md", exact=True).click()
     expect(sources).to_contain_text(document["text"])
     assert document["text"] in saved_question(page, answer)["messages"][-1]["text"]
+    expect(answered(page, "And the chimney?")).to_contain_text("Memory added nothing")
+    page.get_by_role("switch", name="Memory").click()
+    with page.expect_request("**/v1/chat/completions") as sent:
+        answered(page, "Thanks")
+    # Stated outright, since the key's default may be the opposite.
+    assert sent.value.post_data_json["bizra"] == {"memory": False}
 
 
 def conversations(page: Page, other: Page) -> None:

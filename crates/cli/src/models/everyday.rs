@@ -185,6 +185,11 @@ pub(crate) async fn remove_models(
     let mut removed = Vec::new();
     for name in names {
         let name = canonical_name(name);
+        if name == bizra_domain::inference::DEMO_NAME {
+            return Err(CliError::Usage(format!(
+                "{name} is built into the node and cannot be deleted"
+            )));
+        }
         let mut stored = find_stored(&name, target).await;
         let is_in_use = |it: &ListedModel| it.presence == ModelInstallState::Loaded;
         // If another process holds the model, the removal reports that.
