@@ -87,7 +87,7 @@ pub struct GeneratedAnswer {
     /// Model name that the model server reported in its response; present only if it differs from `model`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub served_model: Option<String>,
-    /// Tier that served the request.
+    /// Kind of backend that answered: `edge` (this node), `local` (a model server) or `pool` (another machine).
     #[schema(value_type = TierName)]
     pub tier: String,
     /// Requested tier; null if none was requested.

@@ -31,7 +31,7 @@ pub struct ConversationContent {
     pub messages: Vec<SavedMessage>,
     /// Client state that the node stores unread, such as the system prompt and sampling settings.
     #[serde(default)]
-    #[schema(schema_with = any_json)]
+    #[schema(schema_with = metadata_schema)]
     pub metadata: Value,
 }
 
@@ -52,12 +52,14 @@ pub struct SavedMessage {
     pub parent: Option<u32>,
     /// Client state that the node stores unread, such as images, reasoning, tool calls and the proof.
     #[serde(default)]
-    #[schema(schema_with = any_json)]
+    #[schema(schema_with = metadata_schema)]
     pub metadata: Value,
 }
 
-fn any_json() -> Ref {
-    Ref::from_schema_name("AnyJson")
+fn metadata_schema() -> Ref {
+    let mut schema = Ref::from_schema_name("AnyJson");
+    schema.description = "Client state, which the node stores without interpreting it.".to_owned();
+    schema
 }
 
 /// Entry in the list of an account's conversations.

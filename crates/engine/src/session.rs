@@ -19,7 +19,7 @@ pub enum ForwardPassError {
     /// The KV cache could not be allocated.
     #[error("failed to allocate {bytes} bytes for the KV cache of a conversation of this length")]
     OutOfMemory {
-        /// Requested size, in bytes.
+        /// Size of the failed allocation, in bytes.
         bytes: usize,
     },
     /// The input had no tokens.

@@ -55,14 +55,15 @@ impl Options {
         let mut rest = args.iter();
         while let Some(name) = rest.next() {
             let value = rest.next().ok_or_else(|| format!("{name} needs a number"))?;
-            let number: u32 = value.parse().map_err(|_| format!("{name}: {value} is no number"))?;
+            let number: u32 =
+                value.parse().map_err(|_| format!("{name}: {value} is not a number"))?;
             let count = number as usize;
             match *name {
                 "--seconds" if number > 0 => options.seconds = u64::from(number),
                 "--rounds" if count > 0 => options.rounds = count,
                 "--connections" if count > 1 => options.connections = count,
                 "--idle" => options.idle = count,
-                _ => return Err(format!("{name} {value} is nothing to go by")),
+                _ => return Err(format!("unknown option or invalid value: {name} {value}")),
             }
         }
         Ok(options)
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
 
 fn serve_mock(first: &str, between: &str) -> Result<(), String> {
     let milliseconds = |text: &str| {
-        let number = text.parse().map_err(|_| format!("{text} is no number of milliseconds"))?;
+        let number = text.parse().map_err(|_| format!("{text} is not a number of milliseconds"))?;
         Ok::<_, String>(Duration::from_millis(number))
     };
     mock::serve(milliseconds(first)?, milliseconds(between)?).map_err(|error| error.to_string())
@@ -102,7 +103,7 @@ fn gateway(given: &[&str]) -> Result<(), String> {
     let (given, other) = match given {
         [rest @ .., "--other", address] => {
             let address: SocketAddr =
-                address.parse().map_err(|_| format!("--other: {address} is no address"))?;
+                address.parse().map_err(|_| format!("--other: {address} is not an address"))?;
             (rest, Some(address))
         }
         rest => (rest, None),
