@@ -126,6 +126,8 @@ async fn a_restart_of_edge_replaces_a_frozen_engine_of_pattern_memory() {
     config.embedding.model = Some(folder.clone());
     let node = node::start(config).await.unwrap();
     let client = Client::new(node.address(), dir.path());
+    // An empty memory is searched without the model.
+    assert_eq!(client.post("/patterns", &json!({ "content": "the sun" })).await.0, 200);
     let recall = async || {
         let (status, body) = client.post("/patterns/recall", &json!({ "query": "the rain" })).await;
         assert_eq!(status, 200, "{body}");
