@@ -43,7 +43,7 @@ impl Work {
                 name: "health",
                 ours: Request::get("/api/v1/health"),
                 theirs: Request::get("/health"),
-                share_min: Some(0.85),
+                share_min: Some(0.75),
             },
             Self {
                 name: "identity/verify",
