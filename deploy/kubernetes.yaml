@@ -1,16 +1,28 @@
-# Runs three nodes, each with its own identity and volume: kubectl apply -f deploy/kubernetes.yaml
+# Runs three replicas of one service behind one address. They share a PostgreSQL database (docs/replicas.md).
 #
-#   kubectl exec bizra-0 -- bizra generate "Why is the sky blue?"
-#   kubectl exec bizra-0 -- bizra token     prints the API token, which requests from other pods need
+#   kubectl create secret generic bizra-postgres --from-literal=url=postgres://USER:PASSWORD@HOST/DATABASE
+#   kubectl apply -f deploy/kubernetes.yaml
+#   kubectl exec bizra-0 -- bizra keys create alice
 #
 # Prefix the image name with your registry.
 apiVersion: v1
 kind: Service
 metadata:
+  name: bizra-api
+spec:
+  # Keeps a client's prompt cache and saved conversations on one replica. An ingress needs its own affinity setting.
+  sessionAffinity: ClientIP
+  selector:
+    app: bizra
+  ports:
+    - { name: http, port: 3001 }
+---
+apiVersion: v1
+kind: Service
+metadata:
   name: bizra
 spec:
-  # Headless service: each pod gets a DNS name such as bizra-0.bizra. Every node has its own keys and
-  # token, so requests are not load-balanced.
+  # Headless service: each pod gets a DNS name such as bizra-0.bizra, for its metrics and its transparency log.
   clusterIP: None
   # Federation members must reach each other before they are ready.
   publishNotReadyAddresses: true
@@ -39,6 +51,10 @@ spec:
   serviceName: bizra
   replicas: 3
   podManagementPolicy: Parallel
+  # One pod at a time, and the next only after this one has been ready for a while.
+  updateStrategy:
+    type: RollingUpdate
+  minReadySeconds: 10
   selector:
     matchLabels:
       app: bizra
@@ -48,7 +64,9 @@ spec:
         app: bizra
     spec:
       # Longer than supervisor.shutdown_seconds, so that in-flight requests can finish.
-      terminationGracePeriodSeconds: 40
+      terminationGracePeriodSeconds: 320
+      # Otherwise Kubernetes sets variables named BIZRA_..., which the node reads as its configuration.
+      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -64,8 +82,24 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            - name: NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            # Add the host name of your ingress.
             - name: BIZRA_HTTP__HOSTS
-              value: '["$(POD).bizra"]'
+              value: >-
+                ["$(POD).bizra", "bizra-api", "bizra-api.$(NAMESPACE)", "bizra-api.$(NAMESPACE).svc",
+                "bizra-api.$(NAMESPACE).svc.cluster.local"]
+            - name: BIZRA_CLUSTER__POSTGRES_URL
+              valueFrom:
+                secretKeyRef: { name: bizra-postgres, key: url }
+            # A terminating pod gets new connections until every proxy has noticed.
+            - name: BIZRA_HTTP__DRAIN_SECONDS
+              value: "10"
+            # Time for the longest answer to finish.
+            - name: BIZRA_SUPERVISOR__SHUTDOWN_SECONDS
+              value: "300"
           ports:
             - { name: http, containerPort: 3001 }
             - { name: gossip, containerPort: 7946 }

@@ -45,6 +45,7 @@ pub mod messages {
     pub mod agents;
     pub mod audit;
     pub mod backend;
+    pub mod cluster;
     pub mod consensus;
     pub mod envelope;
     pub mod event;
@@ -69,6 +70,7 @@ pub mod actors {
     pub mod agents;
     pub mod audit;
     pub mod backend;
+    pub mod cluster;
     pub mod consensus;
     pub mod envelope;
     pub mod gate_chain;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_backends::models::ModelStore;
+use bizra_cluster::ConnectionSettings;
 use bizra_config::{Config, InferenceConfig};
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::embedding::{Embed, EmbedderId};
@@ -38,13 +39,14 @@ use tracing::{info, warn};
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::inference_router::{self, Backend, BackendAddr, InferenceRouterActor};
 use crate::actors::{
-    agents, audit, backend, consensus, envelope, gate_chain, gossip, hunter, identity, ledger,
-    models, pattern_memory, preferences, store,
+    agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, hunter, identity,
+    ledger, models, pattern_memory, preferences, store,
 };
 use crate::adapters::constitution_file::read;
 use crate::adapters::webhook::Webhook;
 use crate::gate_runner::GateRunner;
 use crate::http::app::AppState;
+use crate::http::auth::TokenAuthPolicy;
 pub use crate::http::error::ApiError;
 pub use crate::http::in_process::InProcessClient;
 use crate::logging;
@@ -56,6 +58,7 @@ use crate::messages::handles::ActorHandles;
 use crate::metrics::{Metrics, StoreStatus};
 use crate::supervisor::{ChildSpec, RootSupervisor, RootSupervisorExit};
 
+mod cluster_settings;
 mod embedder;
 mod keys;
 mod lan;
@@ -133,13 +136,14 @@ pub fn start_with_passphrase(
         let tls = listener::load_tls(&config)?;
         let ground = NodeStartupResources::acquire(&config, passphrase).await?;
         let door = BoundListener::bind(&config, tls).await?;
+        let auth = Some(door.auth.clone());
         let open =
             |plan: &ChildSpecBuilder<'_>, handles: &ActorHandles, metrics: &Metrics, embedder| {
                 let (child, opened) =
                     door.into_child_spec(plan, &config, handles, metrics, started, embedder);
                 (Some(child), opened)
             };
-        let (inside, door) = start_actors(&config, ground, drain, open).await?;
+        let (inside, door) = start_actors(&config, ground, drain, auth, open).await?;
         door.write_address_file();
         door.log_start(&config, &inside.node_id().await);
         Ok(Node { http_listener: door, embedded: inside, drain })
@@ -155,7 +159,7 @@ pub fn start_in_process(config: Config) -> BoxFuture<'static, Result<InProcessNo
     Box::pin(async move {
         let ground = NodeStartupResources::acquire(&config, None).await?;
         let (inside, ()) =
-            start_actors(&config, ground, Duration::ZERO, |_, _, _, _| (None, ())).await?;
+            start_actors(&config, ground, Duration::ZERO, None, |_, _, _, _| (None, ())).await?;
         let (node, data_dir) = (inside.node_id().await, config.node.data_dir.display());
         info!(node, %data_dir, "the embedded node is up");
         Ok(inside)
@@ -172,6 +176,7 @@ struct NodeStartupResources {
     servers: Vec<RemoteBackend>,
     redactor: Redactor,
     embedder: Option<EmbeddingModel>,
+    database: Option<ConnectionSettings>,
 }
 
 impl NodeStartupResources {
@@ -181,6 +186,7 @@ impl NodeStartupResources {
         if let Some(name) = config.supervisor.find_unknown_actor(&known) {
             return Err(StartError::UnknownActor { name: name.to_owned(), known });
         }
+        let database = cluster_settings::load(&config.cluster)?;
         let data_dir = &config.node.data_dir;
         let lock = DirLock::acquire(data_dir)?;
         address_file::remove(data_dir);
@@ -196,7 +202,7 @@ impl NodeStartupResources {
         let constitution = file.map_or_else(|| Ok(Constitution::default()), read)?;
         let embedder = EmbeddingModel::from_config(&config.embedding).await?;
         let redactor = redaction::build_redactor(config).await?;
-        Ok(Self { lock, store, keystore, constitution, servers, redactor, embedder })
+        Ok(Self { lock, store, keystore, constitution, servers, redactor, embedder, database })
     }
 }
 
@@ -208,6 +214,7 @@ async fn start_actors<T>(
     config: &Config,
     resources: NodeStartupResources,
     drain_timeout: Duration,
+    auth: Option<TokenAuthPolicy>,
     build_http_actor: impl FnOnce(
         &ChildSpecBuilder<'_>,
         &ActorHandles,
@@ -215,8 +222,16 @@ async fn start_actors<T>(
         EmbedderId,
     ) -> (Option<ChildSpec>, T),
 ) -> Result<(InProcessNode, T), StartError> {
-    let NodeStartupResources { lock, store, keystore, constitution, servers, redactor, embedder } =
-        resources;
+    let NodeStartupResources {
+        lock,
+        store,
+        keystore,
+        constitution,
+        servers,
+        redactor,
+        embedder,
+        database,
+    } = resources;
     let (data_dir, file) = (config.node.data_dir.clone(), config.gates.constitution.clone());
 
     let metrics = build_metrics(config, &store);
@@ -267,18 +282,20 @@ async fn start_actors<T>(
 
     let (membership, books) = (MembershipWatchSender::default(), Arc::downgrade(&store));
     let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
-    let budgets = store
+    let (replica, leases) = match database {
+        Some(_) => Some(store.prepare_replica().await?).unzip(),
+        None if store.service_membership()?.is_some() && !config.cluster.detached => {
+            return Err(StartError::ReplicaWithoutDatabase);
+        }
+        None => (None, None),
+    };
+    let mut budgets = store
         .load_api_key_registry(clock::now_ms())?
         .with_default_peer_limits(config.gossip.default_member_limits());
+    if let Some(leases) = leases {
+        budgets = budgets.with_leases(leases);
+    }
     let accounts = ClientAccounts::new(budgets, metrics.usage_ledger_meter(), charge);
-    let ledger_actor = ledger::LedgerActor {
-        accounts: accounts.clone(),
-        store: Arc::clone(&store),
-        membership: membership.clone(),
-        meter: metrics.usage_ledger_meter(),
-        write_lock: Arc::default(),
-    };
-    let (ledger_child, ledger) = plan.actor_spec(ledger::NAME, move || ledger_actor.clone());
 
     let (encoder, limits) = (config.embedding.model.clone(), GenerateLimits::default());
     let edge_backend = backend::edge::EdgeBackend::from_config(
@@ -353,6 +370,31 @@ async fn start_actors<T>(
         meter: metrics.federation_meter(),
     };
     let (gossip_child, gossip) = plan.actor_spec(gossip::NAME, move || gossip_actor.clone());
+
+    let cluster_actor = database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
+        settings,
+        replica,
+        store: Arc::clone(&store),
+        data_dir: data_dir.clone(),
+        accounts: accounts.clone(),
+        set_token: Arc::new(move |token| auth.iter().for_each(|it| it.set_shared_token(token))),
+        identity: identity.clone(),
+        gossip: gossip.clone(),
+        envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
+    });
+    if let Some(actor) = &cluster_actor {
+        Box::pin(actor.join_if_new()).await.map_err(|error| StartError::JoinService(error.0))?;
+    }
+    let (cluster_child, cluster) =
+        cluster_actor.map(|actor| plan.actor_spec(cluster::NAME, move || actor.clone())).unzip();
+    let ledger_actor = ledger::LedgerActor {
+        accounts: accounts.clone(),
+        store: Arc::clone(&store),
+        membership: membership.clone(),
+        cluster: cluster.clone(),
+        write_lock: Arc::default(),
+    };
+    let (ledger_child, ledger) = plan.actor_spec(ledger::NAME, move || ledger_actor.clone());
 
     let witness_every = Duration::from_secs(config.gossip.witness_seconds);
     let consensus_actor = consensus::ConsensusActor {
@@ -444,6 +486,7 @@ async fn start_actors<T>(
         audit,
         hunter,
         ledger,
+        cluster,
         accounts,
         inference,
         gossip,
@@ -454,11 +497,10 @@ async fn start_actors<T>(
         pattern_memory,
         events: events.clone(),
     };
-    let mut children = vec![
-        store_child,
-        identity_child,
-        gate_chain_child,
-        envelope_child,
+    let mut children = vec![store_child, identity_child, gate_chain_child, envelope_child];
+    // It stops after everything that spends tokens, so its last upload is complete.
+    children.extend(cluster_child);
+    children.extend([
         ledger_child,
         inference_child,
         gossip_child,
@@ -469,7 +511,7 @@ async fn start_actors<T>(
         hunter_child,
         agents_child,
         audit_child,
-    ];
+    ]);
     let (http_child, opened) = build_http_actor(&plan, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
     let app = InProcessClient::state(config, handles, metrics.clone(), embedder.id().clone());

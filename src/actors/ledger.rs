@@ -15,15 +15,16 @@ use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 
-use crate::actor::{Actor, ActorError, ActorMessageContext};
+use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::messages::accounts::ClientAccounts;
+use crate::messages::addr::{Addr, Deadline};
+use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::ledger::{
     ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance,
     UsageLedgerError, UsageReport, UsageReportRow,
 };
-use crate::metrics::UsageLedgerMeter;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "ledger";
@@ -37,8 +38,8 @@ pub struct LedgerActor {
     pub store: Arc<Store>,
     /// Current federation membership, used to look up the names and public keys of peer nodes.
     pub membership: MembershipWatchSender,
-    /// Usage metrics per API key or member.
-    pub meter: UsageLedgerMeter,
+    /// Cluster actor of a replica, whose keys and usage are in the shared database.
+    pub cluster: Option<Addr<ClusterMsg>>,
     /// Serializes changes to API keys, also across actor restarts, so that disk and memory stay consistent.
     pub write_lock: Arc<Mutex<()>>,
 }
@@ -50,6 +51,10 @@ impl Actor for LedgerActor {
     type State = ();
 
     async fn start(&self) -> Result<(), ActorError> {
+        if self.cluster.is_some() {
+            // The local copy can lag behind a revocation. The cluster actor loads the keys.
+            return Ok(());
+        }
         let _changing = self.write_lock.lock().await;
         let stored =
             self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
@@ -63,23 +68,26 @@ impl Actor for LedgerActor {
         context: ActorMessageContext,
         (): &mut (),
     ) -> Result<(), ActorError> {
-        let ledger = self.clone();
+        let (ledger, deadline) = (self.clone(), context.deadline());
         match message {
             LedgerMsg::CreateKey { name, terms, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.generate_and_persist_api_key(name, terms).await)
+                    reply.send(ledger.generate_and_persist_api_key(name, terms, deadline).await)
                 })
             }
             LedgerMsg::ChangeKey { name, terms, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.update_api_key(&name, |key| key.terms = terms).await)
+                    reply
+                        .send(ledger.update_api_key(&name, deadline, |key| key.terms = terms).await)
                 })
             }
             LedgerMsg::ConfirmKey { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(ledger.update_api_key(&name, |key| key.is_suspended = false).await)
+                reply.send(
+                    ledger.update_api_key(&name, deadline, |key| key.is_suspended = false).await,
+                )
             }),
             LedgerMsg::RevokeKey { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(ledger.revoke_api_key_by_name(&name).await)
+                reply.send(ledger.revoke_api_key_by_name(&name, deadline).await)
             }),
             LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
                 let keys: Vec<_> = ledger.accounts.budgets().keys().cloned().collect();
@@ -91,14 +99,13 @@ impl Actor for LedgerActor {
                     booked.map(|()| bill.mark_charge_persisted()).map_err(ledger_unavailable_error),
                 );
             }),
-            LedgerMsg::Usage { days, reply } => context.spawn_blocking(reply, move || {
-                ledger.usage(days, Store::usage_totals).map_err(ledger_unavailable_error)
-            }),
+            LedgerMsg::Usage { days, reply } => {
+                context.spawn_reply(reply, ledger.usage(days, None, deadline))
+            }
             LedgerMsg::AccountUsage { account, days, reply } => {
-                context.spawn_blocking(reply, move || {
-                    let UsageReport { usage, daily, .. } = ledger
-                        .usage(days, |store, day| store.account_usage_totals(day, &account))
-                        .map_err(ledger_unavailable_error)?;
+                context.spawn_reply(reply, async move {
+                    let UsageReport { usage, daily, .. } =
+                        ledger.usage(days, Some(account), deadline).await?;
                     Ok(KeyUsageReport { usage, daily })
                 })
             }
@@ -111,22 +118,60 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
+    /// Locks the keys for a change. A replica first loads the changes that were made through other replicas.
+    async fn begin_key_change(
+        &self,
+        deadline: Deadline,
+    ) -> Result<MutexGuard<'_, ()>, ClusterError> {
+        let changing = self.write_lock.lock().await;
+        if let Some(cluster) = &self.cluster {
+            cluster.sync(deadline).await??;
+        }
+        Ok(changing)
+    }
+
+    /// Stores a new, changed or revoked key and puts that into force.
+    async fn commit_key_change(
+        &self,
+        key: StoredApiKey,
+        is_revoked: bool,
+        deadline: Deadline,
+    ) -> Result<ApiKeyStatus, UsageLedgerError> {
+        if let Some(cluster) = &self.cluster {
+            let outcome = cluster.put_key(deadline, Box::new(key.clone()), is_revoked).await;
+            outcome.map_err(ClusterError::from).flatten()??;
+        } else if is_revoked {
+            self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
+            self.accounts.remove_key(&key);
+        } else {
+            let mut batch = KeyValueWriteBatch::default();
+            batch.put(KeyValueTable::Keys, &key.name, &key);
+            self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
+            self.accounts.budgets().insert(key.clone());
+        }
+        Ok(self.accounts.key_status(key))
+    }
+
     async fn generate_and_persist_api_key(
         &self,
         name: String,
         limits: ApiKeyLimits,
+        deadline: Deadline,
     ) -> Result<CreatedApiKey, UsageLedgerError> {
         let mut drawn = [0; 24];
         getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
-        let _changing = self.write_lock.lock().await;
+        let _changing = self.begin_key_change(deadline).await?;
         let key = self
-            .persist_api_key(StoredApiKey {
-                name,
-                digest: domain_separated_digest(secret.as_bytes()),
-                terms: limits,
-                is_suspended: false,
-            })
+            .persist_api_key(
+                StoredApiKey {
+                    name,
+                    digest: domain_separated_digest(secret.as_bytes()),
+                    terms: limits,
+                    is_suspended: false,
+                },
+                deadline,
+            )
             .await?;
         Ok(CreatedApiKey { secret: key.terms.member.is_none().then_some(secret), key })
     }
@@ -134,53 +179,77 @@ impl LedgerActor {
     async fn update_api_key(
         &self,
         name: &str,
+        deadline: Deadline,
         edit: impl FnOnce(&mut StoredApiKey),
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.write_lock.lock().await;
+        let _changing = self.begin_key_change(deadline).await?;
         let mut key = self.accounts.budgets().key(name)?.clone();
         edit(&mut key);
-        self.persist_api_key(key).await
+        self.persist_api_key(key, deadline).await
     }
 
-    async fn persist_api_key(&self, key: StoredApiKey) -> Result<ApiKeyStatus, UsageLedgerError> {
+    async fn persist_api_key(
+        &self,
+        key: StoredApiKey,
+        deadline: Deadline,
+    ) -> Result<ApiKeyStatus, UsageLedgerError> {
         self.accounts.budgets().validate_key(&key)?;
-        let mut batch = KeyValueWriteBatch::default();
-        batch.put(KeyValueTable::Keys, &key.name, &key);
-        self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
-        self.accounts.budgets().insert(key.clone());
-        Ok(self.accounts.key_status(key))
+        self.commit_key_change(key, false, deadline).await
     }
 
-    async fn revoke_api_key_by_name(&self, name: &str) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.write_lock.lock().await;
+    async fn revoke_api_key_by_name(
+        &self,
+        name: &str,
+        deadline: Deadline,
+    ) -> Result<ApiKeyStatus, UsageLedgerError> {
+        let _changing = self.begin_key_change(deadline).await?;
         let key = self.accounts.budgets().key(name)?.clone();
-        self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
-        self.accounts.budgets().remove(&key);
-        self.meter.remove_account(&key.ledger_account());
-        Ok(self.accounts.key_status(key))
+        self.commit_key_change(key, true, deadline).await
     }
 
     fn members(&self) -> Vec<Validator> {
         self.membership.borrow().iter().flat_map(MembershipSnapshot::member_validators).collect()
     }
 
-    /// Sums the entries that `read_day` returns for each of the last `days` days.
-    fn usage(
-        &self,
+    /// Reports the usage of one account, or of all, in the last `days` days.
+    async fn usage(
+        self,
         days: u32,
-        read_day: impl Fn(&Store, u32) -> Result<Vec<LedgerEntry>, StoreError>,
+        account: Option<String>,
+        deadline: Deadline,
+    ) -> Result<UsageReport, UsageLedgerError> {
+        let today = utc_days_since_epoch(clock::now_ms());
+        let days = today + 1 - days.min(RETENTION_DAYS).min(today)..=today;
+        let report = if let Some(cluster) = &self.cluster {
+            let entries =
+                cluster.usage(deadline, days, account).await.map_err(ClusterError::from)??;
+            run_blocking(move || self.sum_usage(today, [Ok(entries)])).await
+        } else {
+            run_blocking(move || {
+                let read_day = |day| match &account {
+                    Some(account) => self.store.account_usage_totals(day, account),
+                    None => self.store.usage_totals(day),
+                };
+                self.sum_usage(today, days.map(read_day))
+            })
+            .await
+        };
+        report.map_err(ledger_unavailable_error)
+    }
+
+    fn sum_usage(
+        &self,
+        today: u32,
+        batches: impl IntoIterator<Item = Result<Vec<LedgerEntry>, StoreError>>,
     ) -> Result<UsageReport, StoreError> {
         let (mut sums, mut total) = (BTreeMap::<_, UsageCounters>::new(), UsageCounters::default());
         let mut daily = BTreeMap::<u32, UsageCounters>::new();
-        let today = utc_days_since_epoch(clock::now_ms());
-        for days_ago in 0..days.min(RETENTION_DAYS).min(today) {
-            for LedgerEntry { account, machine, model, usage, .. } in
-                read_day(&self.store, today - days_ago)?
-            {
+        for entries in batches {
+            for LedgerEntry { day, account, machine, model, usage } in entries? {
                 total += usage;
                 if account != SUPPLY {
                     *sums.entry((account, machine, model)).or_default() += usage;
-                    *daily.entry(days_ago).or_default() += usage;
+                    *daily.entry(today - day).or_default() += usage;
                 }
             }
         }

@@ -142,6 +142,11 @@ impl TokenAuthPolicy {
         Ok(())
     }
 
+    /// Replaces the token with the one that all replicas of the service share.
+    pub(crate) fn set_shared_token(&self, token: &str) {
+        self.token.store(Arc::new(BearerToken::new(token.to_owned().into())));
+    }
+
     fn is_token_needed(&self, class: AccessClass, is_local: bool) -> bool {
         match (class, self.mode, is_local) {
             (AccessClass::Open, _, _) => false,

@@ -10,13 +10,12 @@ use bizra_os::clock;
 use bizra_proof::answer::AnswerPayload;
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
-use bizra_proof::identity::IdentityInfo;
 use serde_json::Value;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
-use crate::http::envelope::{envelope_removed_error, find_log_entry};
+use crate::http::envelope::{envelope_removed_error, find_inclusion_proof, find_log_entry};
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::question::reconstruct_model_inputs;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
@@ -72,8 +71,7 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
-    let identities = app.handles.identity.list(deadline).await?;
-    Ok(Json(with_log_proof(&app, deadline, &identities, id, bundle).await?))
+    Ok(Json(with_log_proof(&app, deadline, id, bundle).await?))
 }
 
 /// Exports every turn of a conversation.
@@ -84,7 +82,11 @@ pub(super) async fn export_bundle(
     get,
     path = "/api/v1/pci/envelope/{id}/conversation",
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer of any turn.")),
-    responses((status = 200, body = Vec<Bundle>), (status = 404, description = "Envelope not found, or not part of a conversation.")),
+    responses(
+        (status = 200, body = Vec<Bundle>),
+        (status = 404, description = "Envelope not found, or not part of a conversation."),
+        (status = 409, description = "Several replicas answered the conversation (`CONVERSATION_SPLIT`)."),
+    ),
 )]
 pub(super) async fn export_conversation(
     State(app): State<AppState>,
@@ -103,8 +105,7 @@ pub(super) async fn export_conversation(
         let error = "this answer is not part of a conversation: its request had no header such as x-session-id";
         ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
     })?;
-    let ids = app.handles.envelope.turns(deadline, link.id, TURNS_MAX + 1).await??;
-    let identities = app.handles.identity.list(deadline).await?;
+    let ids = list_turns(&app, deadline, link.id).await?;
     let (mut bundles, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
         let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
@@ -118,10 +119,29 @@ pub(super) async fn export_conversation(
         }
         if let Some(bundle) = bundle_from_log_entry(logged) {
             let bundle = Bundle { salt: None, ..bundle };
-            bundles.push(with_log_proof(&app, deadline, &identities, *id, bundle).await?);
+            bundles.push(with_log_proof(&app, deadline, *id, bundle).await?);
         }
     }
     Ok(Json(bundles))
+}
+
+/// Lists the answers of a conversation, newest first; one more than [`TURNS_MAX`] if it is longer.
+async fn list_turns(
+    app: &AppState,
+    deadline: Deadline,
+    conversation: String,
+) -> Result<Vec<EnvelopeId>, ApiError> {
+    let Some(cluster) = &app.handles.cluster else {
+        return Ok(app.handles.envelope.turns(deadline, conversation, TURNS_MAX + 1).await??);
+    };
+    let turns = cluster.turns(deadline, conversation, TURNS_MAX + 1).await??;
+    // One replica's turns would verify as a conversation without gaps.
+    if turns.windows(2).any(|pair| pair[0].0 != pair[1].0) {
+        let error = "several replicas answered this conversation, and each chains only its own turns; export the answers one \
+                     by one, and enable session affinity in the load balancer";
+        return Err(ApiError::new(StatusCode::CONFLICT, "CONVERSATION_SPLIT", error));
+    }
+    Ok(turns.into_iter().map(|(_, id)| id).collect())
 }
 
 fn bundle_from_log_entry(logged: LoggedEnvelope) -> Option<Bundle> {
@@ -162,11 +182,11 @@ async fn verify_bundle_from_response(
 async fn with_log_proof(
     app: &AppState,
     deadline: Deadline,
-    identities: &[IdentityInfo],
     id: EnvelopeId,
     mut bundle: Bundle,
 ) -> Result<Bundle, ApiError> {
-    let proof = app.handles.envelope.prove(deadline, id).await??;
+    let (proof, identities) = find_inclusion_proof(app, deadline, id).await?.unzip();
+    let identities = identities.unwrap_or_default();
     let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
     let mut key = bundle.signing_keys().first().copied();
     bundle.key_rotations.clear();

@@ -22,9 +22,10 @@ use bizra_proof::envelope::{
     ParentEnvelopeRef, TTL_S_MAX,
 };
 use bizra_proof::id::NodeId;
-use bizra_proof::identity::SignaturePurpose;
+use bizra_proof::identity::{IdentityInfo, SignaturePurpose};
 use bizra_proof::json::JsonErrorKind;
 use bizra_proof::reject::RejectCode;
+use bizra_proof::tlog::InclusionProof;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
@@ -208,7 +209,7 @@ pub(super) async fn verify(
 /// Reports whether this node issued the envelope, when, and under which constitution. `envelope` is null if it was
 /// erased, pruned (`store.log_days_max`, `store.log_bytes_max`) or not stored (`store.keep_answer_text`); its hashes
 /// remain. Response ids of the compatible APIs are accepted too: `chatcmpl-...`, `resp_...` or `msg_...`. An API key
-/// finds only its own envelopes.
+/// finds only its own envelopes. A replica also finds those of the other replicas.
 #[utoipa::path(
     get,
     path = "/api/v1/pci/envelope/{id}",
@@ -312,9 +313,22 @@ pub(super) async fn inclusion_proof(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let id = find_log_entry(&app, deadline, client, id).await?.head.id;
-    let proof = app.handles.envelope.prove(deadline, id).await??;
-    let proof = proof.ok_or_else(|| envelope_not_found(id))?;
+    let proof = find_inclusion_proof(&app, deadline, id).await?;
+    let (proof, _) = proof.ok_or_else(|| envelope_not_found(id))?;
     Ok(([(CONTENT_TYPE, TEXT)], proof.to_string()).into_response())
+}
+
+/// Returns an envelope's inclusion proof, and the signing keys of the node or replica in whose log it is.
+pub(super) async fn find_inclusion_proof(
+    app: &AppState,
+    deadline: Deadline,
+    id: EnvelopeId,
+) -> Result<Option<(InclusionProof, Vec<IdentityInfo>)>, ApiError> {
+    Ok(match (app.handles.envelope.prove(deadline, id).await??, &app.handles.cluster) {
+        (Some(proof), _) => Some((proof, app.handles.identity.list(deadline).await?)),
+        (None, Some(cluster)) => cluster.prove(deadline, id).await??,
+        (None, None) => None,
+    })
 }
 
 /// Looks up a log entry by envelope id or answer id. Another user's entry is reported as not found.
@@ -325,7 +339,10 @@ pub(super) async fn find_log_entry(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<LoggedEnvelope, ApiError> {
     let id = parse_envelope_id_param(id)?;
-    let logged = app.handles.envelope.find(deadline, id).await??;
+    let logged = match (app.handles.envelope.find(deadline, id).await??, &app.handles.cluster) {
+        (None, Some(cluster)) => cluster.find(deadline, id).await??,
+        (own, _) => own,
+    };
     let may_read = |it: &LoggedEnvelope| {
         app.handles.accounts.budgets().may_read_envelope(client, it.owner.as_deref())
     };
@@ -395,16 +412,23 @@ pub(super) async fn erase_envelopes(
             ));
         }
     };
-    // Evidence holds copies of answers that members gave. Delete it first, so that the rewrite covers it.
-    app.handles.gossip.forget_evidence(deadline).await??;
-    let erased = app.handles.envelope.erase(deadline, erasure).await??;
-    if let Some(name) = unknown_key.filter(|_| erased == 0) {
+    let response = if let Some(cluster) = &app.handles.cluster {
+        cluster.erase(deadline, erasure).await??
+    } else {
+        // Evidence holds copies of answers that members gave. Delete it first, so that the rewrite covers it.
+        app.handles.gossip.forget_evidence(deadline).await??;
+        let erased = app.handles.envelope.erase(deadline, erasure).await??;
+        EraseResponse { erased, pending_replicas: Vec::new() }
+    };
+    if let Some(name) =
+        unknown_key.filter(|_| response.erased == 0 && response.pending_replicas.is_empty())
+    {
         let error = format!(
             "API key not found: {name:?}; no revoked key of that name has stored answers either"
         );
         return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
     }
-    Ok(Json(EraseResponse { erased }))
+    Ok(Json(response))
 }
 
 /// Query parameters of `GET /pci/envelopes`.
@@ -422,7 +446,7 @@ pub(super) struct EnvelopeLogQueryParams {
     after: Option<String>,
 }
 
-/// Lists the envelopes that this node issued.
+/// Lists the envelopes that this node, or any replica of its service, issued.
 ///
 /// Newest first. Pass `next` as `after` to get the next page; it is null on the last page.
 #[utoipa::path(
@@ -439,8 +463,10 @@ pub(super) async fn list_issued_envelopes(
     let Query(query) = query?;
     let page = query.to_page_query()?;
     let limit = page.limit;
-    let heads = app.handles.envelope.log(deadline, page);
-    let heads = heads.await??;
+    let heads = match &app.handles.cluster {
+        Some(cluster) => cluster.log(deadline, page).await??,
+        None => app.handles.envelope.log(deadline, page).await??,
+    };
     let next = next_cursor(&heads, limit, |last| last.id.to_string());
     let envelopes = into_response_type(heads.iter().map(EnvelopeSummary::to_json).collect())?;
     Ok(Json(EnvelopeLogPage { envelopes, next }))

@@ -21,6 +21,7 @@ use crate::http::error::ApiError;
 use crate::http::ledger::calling_key;
 use crate::http::page::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::messages::addr::Deadline;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -109,7 +110,7 @@ async fn search_all(
     account: Result<Query<AccountQuery>, QueryRejection>,
 ) -> Result<Json<EnvelopeSearchPage>, ApiError> {
     let scope = account?.0.account.map_or(SearchScope::All, SearchScope::Account);
-    let mut page = app.handles.envelope.search(deadline, query?.0.into_search(scope)?).await??;
+    let mut page = run_search(&app, deadline, query?.0.into_search(scope)?).await?;
     // The account of a member has the id of its transport key, which users see nowhere else.
     let peers = app.handles.gossip.view(deadline).await.map(|it| it.peers).unwrap_or_default();
     let names: BTreeMap<_, _> = peers.iter().filter_map(member_account_and_name).collect();
@@ -148,5 +149,16 @@ async fn search_own(
     let Query(query) = query?;
     let owner = client_storage_id(client, &calling_key(&app, client)?.ledger_account());
     let search = query.into_search(SearchScope::Client(owner))?;
-    Ok(Json(app.handles.envelope.search(deadline, search).await??))
+    Ok(Json(run_search(&app, deadline, search).await?))
+}
+
+async fn run_search(
+    app: &AppState,
+    deadline: Deadline,
+    search: EnvelopeSearch,
+) -> Result<EnvelopeSearchPage, ApiError> {
+    Ok(match &app.handles.cluster {
+        Some(cluster) => cluster.search(deadline, search).await??,
+        None => app.handles.envelope.search(deadline, search).await??,
+    })
 }

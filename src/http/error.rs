@@ -18,6 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use crate::messages::addr::CallError;
+use crate::messages::cluster::ClusterError;
 use crate::messages::consensus::ConsensusError;
 use crate::messages::gate_chain::ConstitutionReloadError;
 use crate::messages::supervisor::InjectFaultError;
@@ -378,6 +379,14 @@ impl From<SealError> for ApiError {
                     .with_details(RejectCode::RejectQuota.as_str())
             }
         }
+    }
+}
+
+impl From<ClusterError> for ApiError {
+    fn from(error: ClusterError) -> Self {
+        let text = "this request needs the PostgreSQL database that the replicas share, which is unavailable; retry later, or \
+                    run `bizra health` for the reason";
+        Self::unavailable(ClusterError::CODE, text).with_log_reason(error.to_string())
     }
 }
 

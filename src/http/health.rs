@@ -112,12 +112,17 @@ impl HealthSnapshot {
     async fn capture(app: &AppState) -> Self {
         // The snapshot is shared, so it must not depend on the deadline of the caller that triggers it.
         let deadline = Deadline::after(ACTOR_QUERY_TIMEOUT.min(app.limits.request_timeout));
-        let (tree, inference) = tokio::join!(
+        let cluster_error = async {
+            let status = app.handles.cluster.as_ref()?.status(deadline).await;
+            status.unwrap_or_else(|error| Err(error.into())).err().map(|it| it.to_string())
+        };
+        let (cluster_error, tree, inference) = tokio::join!(
+            cluster_error,
             app.handles.supervisor.tree(deadline),
             InferenceHealth::capture(app, deadline)
         );
         let is_inference_ready = inference.is_ready;
-        let is_whole = is_inference_ready && inference.remark.is_none();
+        let is_whole = is_inference_ready && inference.remark.is_none() && cluster_error.is_none();
         let (mut actors, mut overdue) = (BTreeMap::new(), None);
         let (mut condition, lost) = match &tree {
             Ok(tree) => {
@@ -146,7 +151,7 @@ impl HealthSnapshot {
             (refusal, remark) = (store.refusal, store.remark);
         }
         let refusal = lost.or(refusal).or(inference.remark.clone().filter(|_| !is_inference_ready));
-        let reason = refusal.clone().or(remark).or(overdue).or(inference.remark);
+        let reason = refusal.clone().or(cluster_error).or(remark).or(overdue).or(inference.remark);
         Self {
             condition,
             reason,

@@ -185,7 +185,6 @@ async fn revoke_api_key(
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
-    app.handles.accounts.notify_revocation();
     if revoked.terms.member.is_some() {
         return Ok(Json(revoked));
     }
@@ -251,6 +250,7 @@ impl From<UsageLedgerError> for ApiError {
                 Self::new(StatusCode::NOT_FOUND, code, text)
             }
             UsageLedgerError::Key(_) => Self::new(StatusCode::CONFLICT, code, text),
+            UsageLedgerError::Cluster(error) => error.into(),
             UsageLedgerError::Unavailable(_) => Self::unavailable(
                 code,
                 "the usage ledger is temporarily unavailable; run `bizra health` for the reason",
@@ -268,7 +268,10 @@ impl From<ApiKeyDenial> for ApiError {
                 Self::new(StatusCode::UNAUTHORIZED, code, text)
             }
             ApiKeyDenial::Model(_) => Self::forbidden(code, text).with_details("$.model"),
-            ApiKeyDenial::Reserved => Self::too_many_requests(code, text, Self::SHORT_RETRY_DELAY),
+            ApiKeyDenial::LeaseUnavailable => Self::unavailable(code, text),
+            ApiKeyDenial::Reserved | ApiKeyDenial::LeasePending | ApiKeyDenial::LeaseStranded => {
+                Self::too_many_requests(code, text, Self::SHORT_RETRY_DELAY)
+            }
             ApiKeyDenial::Rate(wait) | ApiKeyDenial::Spent { wait, .. } => {
                 Self::too_many_requests(code, text, wait).with_uncapped_retry_after(wait)
             }

@@ -310,6 +310,7 @@ mod tests {
                 audit: nobody(&metrics),
                 hunter: nobody(&metrics),
                 ledger: nobody(&metrics),
+                cluster: None,
                 accounts: Default::default(),
                 inference: nobody(&metrics),
                 gossip: nobody(&metrics),

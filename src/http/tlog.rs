@@ -1,22 +1,29 @@
 //! Transparency log of this node's sealed envelopes, served as public, cacheable C2SP tlog-tiles files. They contain
 //! only hashes.
 
+use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
+use bizra_api::replicas::ReplicaList;
 use bizra_api::schema::LogTilePath;
 use bizra_proof::tlog::{LogVerifierKey, Tile};
 use hyper::StatusCode;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE};
 use utoipa_axum::routes;
 
-use crate::http::app::{AppState, RequestDeadline};
+use crate::http::app::{AppState, MaySeeDiagnostics, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    let paths =
-        [routes!(checkpoint), routes!(cosigned_checkpoint), routes!(verifier_key), routes!(tile)];
+    let paths = [
+        routes!(checkpoint),
+        routes!(cosigned_checkpoint),
+        routes!(verifier_key),
+        routes!(list_replicas),
+        routes!(tile),
+    ];
     vec![route_group(AccessClass::Open, RateLimitClass::Read, RouteTimeoutKind::Request, paths)]
 }
 
@@ -83,6 +90,31 @@ pub(super) async fn verifier_key(
     let key = LogVerifierKey { log: signed.checkpoint.log, key: signed.key };
     Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], format!("{key}\n"))
         .into_response())
+}
+
+/// Lists the replicas of this service with their public keys.
+///
+/// Each replica signs with its own key. Give this document to verifiers, through a channel that they trust, for
+/// `bizra envelope verify --signer FILE`.
+#[utoipa::path(
+    get,
+    path = "/log/replicas",
+    responses((status = 200, body = ReplicaList), (status = 404, description = "The node is not a replica.")),
+)]
+pub(super) async fn list_replicas(
+    State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
+    MaySeeDiagnostics(may_see_names): MaySeeDiagnostics,
+) -> Result<Json<ReplicaList>, ApiError> {
+    let cluster = app.handles.cluster.as_ref().ok_or_else(|| {
+        let error = "this node is not a replica, because cluster.postgres_url is not set; its own key is at /log/key";
+        ApiError::new(StatusCode::NOT_FOUND, "NOT_A_REPLICA", error)
+    })?;
+    let mut list = cluster.replicas(deadline).await??;
+    if !may_see_names {
+        list.replicas.iter_mut().for_each(|it| it.name = None);
+    }
+    Ok(Json(list))
 }
 
 /// Returns a tile of the transparency log.

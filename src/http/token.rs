@@ -10,7 +10,7 @@ use bizra_store::token_file::TokenError;
 use hyper::{HeaderMap, StatusCode};
 use utoipa_axum::routes;
 
-use crate::http::app::AppState;
+use crate::http::app::{AppState, RequestDeadline};
 use crate::http::auth::BearerToken;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
@@ -51,10 +51,15 @@ pub fn read_bearer_token(data_dir: &Path) -> Result<BearerToken, TokenError> {
 #[utoipa::path(post, path = "/api/v1/token/rotate", responses((status = 200, body = RotateTokenResponse)))]
 pub(super) async fn rotate_token(
     State(app): State<AppState>,
+    RequestDeadline(deadline): RequestDeadline,
     headers: HeaderMap,
 ) -> Result<Json<RotateTokenResponse>, ApiError> {
     // Required in every auth mode, so that a client without the token cannot lock out those that have it.
     app.auth.verify_owner_token(&headers)?;
+    if let Some(cluster) = &app.handles.cluster {
+        cluster.rotate_token(deadline).await??;
+        return Ok(Json(RotateTokenResponse { rotated: true }));
+    }
     let rotating = tokio::task::spawn_blocking(move || {
         let generate = || token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new);
         app.auth.replace_token(generate).inspect(|()| app.handles.accounts.notify_revocation())

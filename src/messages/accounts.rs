@@ -5,7 +5,9 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
@@ -19,12 +21,19 @@ use bizra_os::clock;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::question::Salt;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use crate::messages::ledger::ApiKeyStatus;
 use crate::metrics::UsageLedgerMeter;
 
 /// Maximum number of requests per client that may queue while the client's token budget is fully reserved.
 const WAITING_MAX: usize = 32;
+
+/// Longest wait of a request for a larger budget lease.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// First part of that wait, in which all replicas sync at their highest rate to release unused budget.
+const LEASE_WAIT_URGENT: Duration = Duration::from_secs(1);
 
 /// Shared handle to the node's API keys and token budgets; cheap to clone.
 #[derive(Clone)]
@@ -33,6 +42,8 @@ pub struct ClientAccounts(Arc<ClientAccountsInner>);
 struct ClientAccountsInner {
     budgets: Mutex<ApiKeyRegistry>,
     settled: Notify,
+    sync_wanted: Arc<Notify>,
+    needs_lease_urgently: AtomicBool,
     /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
     waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
     /// Signals that an API key or the owner's token has been revoked.
@@ -65,6 +76,8 @@ impl ClientAccounts {
         Self(Arc::new(ClientAccountsInner {
             budgets: Mutex::new(budgets),
             settled: Notify::new(),
+            sync_wanted: Arc::default(),
+            needs_lease_urgently: AtomicBool::default(),
             waiting: Mutex::default(),
             revocations: watch::Sender::new(()),
             meter,
@@ -82,6 +95,28 @@ impl ClientAccounts {
     /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.budgets().authenticate(secret, clock::now_ms())
+    }
+
+    /// Stops accepting a revoked key, closes its WebSockets and drops its metrics.
+    pub(crate) fn remove_key(&self, key: &StoredApiKey) {
+        self.budgets().remove(key);
+        self.0.meter.remove_account(&key.ledger_account());
+        self.notify_revocation();
+    }
+
+    /// Returns the signal that makes a replica sync its keys and leases before the next periodic turn.
+    pub(crate) fn sync_wanted(&self) -> &Arc<Notify> {
+        &self.0.sync_wanted
+    }
+
+    /// Whether a request has urgently asked for a larger budget lease since the last call.
+    pub(crate) fn take_urgent_lease_request(&self) -> bool {
+        self.0.needs_lease_urgently.swap(false, Ordering::Relaxed)
+    }
+
+    /// Makes the requests that wait for token budget try again.
+    pub(crate) fn wake_budget_waiters(&self) {
+        self.0.settled.notify_waiters();
     }
 
     /// Makes open WebSockets check their credentials again.
@@ -143,7 +178,7 @@ impl ClientAccounts {
     }
 
     /// Reserves tokens until the returned hold is dropped. If the client's other requests have reserved the remaining
-    /// budget, waits for them, since most use far less than they reserve.
+    /// budget, waits for them, since most use far less than they reserve. A replica also waits for a larger lease.
     ///
     /// # Errors
     /// [`ApiKeyDenial`].
@@ -152,11 +187,22 @@ impl ClientAccounts {
         client: ClientIdentity,
         demand: UsageUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
-        let mut place = None;
+        let (mut place, mut lease_wanted_at) = (None, None);
         loop {
             let settled = self.0.settled.notified();
             let reserved = self.budgets().reserve(client, demand, clock::now_ms());
-            if reserved == Err(ApiKeyDenial::Reserved)
+            let may_wait = match reserved {
+                Err(ApiKeyDenial::LeasePending) => {
+                    let waited = lease_wanted_at.get_or_insert_with(Instant::now).elapsed();
+                    if waited < LEASE_WAIT_URGENT {
+                        self.0.needs_lease_urgently.store(true, Ordering::Relaxed);
+                        self.0.sync_wanted.notify_one();
+                    }
+                    waited < LEASE_WAIT_MAX
+                }
+                _ => reserved == Err(ApiKeyDenial::Reserved),
+            };
+            if may_wait
                 && Arc::strong_count(
                     place.get_or_insert_with(|| self.register_budget_waiter(client)),
                 ) <= WAITING_MAX + 1
@@ -266,7 +312,7 @@ impl TokenBudgetHold {
     fn settle_reservation(&self, usage: UsageCounters, outcome: &'static str) {
         let (meter, account) = (&self.accounts.0.meter, &self.reservation.account);
         self.accounts.budgets().settle_reservation(&self.reservation, usage.total_tokens());
-        self.accounts.0.settled.notify_waiters();
+        self.accounts.wake_budget_waiters();
         meter.record_request(account, outcome);
         meter.record_tokens(account, usage.total_tokens());
     }

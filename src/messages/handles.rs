@@ -4,6 +4,7 @@ use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Addr;
 use crate::messages::agents::AgentsMsg;
 use crate::messages::audit::AuditMsg;
+use crate::messages::cluster::ClusterMsg;
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
@@ -36,6 +37,8 @@ pub struct ActorHandles {
     pub audit: Addr<AuditMsg>,
     /// Manages API keys and reports usage.
     pub ledger: Addr<LedgerMsg>,
+    /// Shares keys, usage and envelopes with the other replicas; `None` unless the node is a replica.
+    pub cluster: Option<Addr<ClusterMsg>>,
     /// Authenticates API keys and enforces their limits.
     pub accounts: ClientAccounts,
     /// Routes prompts to backends and seals the answers.

@@ -7,6 +7,7 @@ pub use bizra_api::ledger::{
 use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError};
 
 use crate::messages::accounts::PendingUsageCharge;
+use crate::messages::cluster::ClusterError;
 use crate::messages::requests::requests;
 
 /// Error from the ledger actor, which manages API keys and usage accounting.
@@ -18,6 +19,9 @@ pub enum UsageLedgerError {
     /// The node's database could not be read or written.
     #[error("the API key and usage ledger is temporarily unavailable: {0}")]
     Unavailable(String),
+    /// The database that replicas share could not be read or written.
+    #[error(transparent)]
+    Cluster(#[from] ClusterError),
 }
 
 impl UsageLedgerError {
@@ -29,6 +33,7 @@ impl UsageLedgerError {
             Self::Key(ApiKeyManagementError::Unknown) => "KEY_UNKNOWN",
             Self::Key(ApiKeyManagementError::Full) => "TOO_MANY_KEYS",
             Self::Unavailable(_) => "LEDGER_UNAVAILABLE",
+            Self::Cluster(_) => ClusterError::CODE,
         }
     }
 }

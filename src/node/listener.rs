@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use crate::actors::http;
 use crate::http::app::{AppState, AppStateArgs};
-use crate::http::auth::{BearerToken, TokenAuthPolicy};
+use crate::http::auth::TokenAuthPolicy;
 use crate::http::limits::HttpLimits;
 use crate::http::origin::OriginAllowlist;
 use crate::http::router::router;
@@ -37,7 +37,7 @@ pub(super) struct BoundListener {
     tls: Option<ReloadableTlsConfig>,
     lan: Option<LanNames>,
     self_signed: Option<LanCertificate>,
-    token: BearerToken,
+    pub(super) auth: TokenAuthPolicy,
     origins: OriginAllowlist,
 }
 
@@ -78,7 +78,7 @@ impl BoundListener {
             tls,
             lan,
             self_signed,
-            token,
+            auth: TokenAuthPolicy::new(config.auth.mode, token),
             origins,
         })
     }
@@ -100,7 +100,7 @@ impl BoundListener {
             tls,
             lan,
             self_signed,
-            token,
+            auth,
             origins,
         } = self;
         let data_dir = config.node.data_dir.clone();
@@ -110,7 +110,7 @@ impl BoundListener {
         let app = AppState::new(AppStateArgs {
             handles: handles.clone(),
             metrics: metrics.clone(),
-            auth: TokenAuthPolicy::new(config.auth.mode, token),
+            auth,
             origins,
             limits: limits.clone(),
             readiness: readiness.clone(),

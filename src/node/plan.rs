@@ -9,8 +9,8 @@ use bizra_domain::restart::{
 use crate::actor::Actor;
 use crate::actors::backend::remote::RemoteBackend;
 use crate::actors::{
-    agents, audit, backend, consensus, envelope, gate_chain, gossip, http, hunter, identity,
-    inference_router, ledger, models, pattern_memory, preferences, store,
+    agents, audit, backend, cluster, consensus, envelope, gate_chain, gossip, http, hunter,
+    identity, inference_router, ledger, models, pattern_memory, preferences, store,
 };
 use crate::messages::addr::Addr;
 use crate::messages::event::EventBus;
@@ -26,6 +26,7 @@ const NAMES: &[&str] = &[
     identity::NAME,
     gate_chain::NAME,
     envelope::NAME,
+    cluster::NAME,
     ledger::NAME,
     INFERENCE,
     backend::edge::NAME,
@@ -158,6 +159,8 @@ impl<'c> ChildSpecBuilder<'c> {
         // Longer than the server needs to send errors for the requests that it aborts.
         if name == http::NAME {
             self.config.http_shutdown_grace_period(self.drain) + Duration::from_secs(2)
+        } else if name == cluster::NAME {
+            usual + cluster::LAST_UPLOAD_WAIT
         } else {
             usual
         }

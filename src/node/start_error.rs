@@ -30,6 +30,23 @@ pub enum StartError {
     /// The file with the URL of the alert webhook (`hunter.webhook_file`) cannot be used.
     #[error("hunter.webhook_file: {0}")]
     Webhook(String),
+    /// The settings of the shared database (`[cluster]`) cannot be used.
+    #[error("{key}: {reason}")]
+    Cluster {
+        /// Configuration key at fault.
+        key: &'static str,
+        /// Cause, without the password.
+        reason: String,
+    },
+    /// The node could not become a replica at its first start with a shared database.
+    #[error("cannot join the replicas in the PostgreSQL database of [cluster]: {0}")]
+    JoinService(String),
+    /// The data directory belongs to a replica, but no shared database is configured.
+    #[error(
+        "this data directory belongs to a replica, but cluster.postgres_url is not set, so the node would miss revocations; \
+         set it, or set cluster.detached = true to run the node alone"
+    )]
+    ReplicaWithoutDatabase,
     /// The audit log cannot be used.
     #[error(transparent)]
     Audit(#[from] AuditError),
@@ -128,6 +145,7 @@ impl StartError {
             Self::UnknownActor { name, .. } => Some(format!("supervisor.actors.{name}")),
             Self::Tls(error) => Some(tls_config_key(error).into()),
             Self::IncompleteTls { has, .. } => Some((*has).into()),
+            Self::Cluster { key, .. } => Some((*key).into()),
             Self::Webhook(_) => Some("hunter.webhook_file".into()),
             Self::TlsRequired(_) => Some("http.host".into()),
             Self::Server(error) => Some(error.key.clone()),
@@ -136,6 +154,8 @@ impl StartError {
             | Self::KeysMissing { .. }
             | Self::Lock(_)
             | Self::Store(_)
+            | Self::JoinService(_)
+            | Self::ReplicaWithoutDatabase
             | Self::Audit(_)
             | Self::Token(_)
             | Self::LanCertificate(_)

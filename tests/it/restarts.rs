@@ -93,7 +93,7 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
         accounts: accounts.clone(),
         store: Arc::clone(&store),
         membership: Default::default(),
-        meter: metrics.usage_ledger_meter(),
+        cluster: None,
         write_lock: Arc::default(),
     };
     let (spec, ledger) =

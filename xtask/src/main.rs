@@ -12,6 +12,7 @@ mod docs;
 mod program;
 mod python;
 mod real_model;
+mod replicas;
 mod suites;
 
 /// Cargo flags shared by every dev build. Other flags would change dependency features and force a rebuild.
@@ -30,6 +31,9 @@ Tasks:
   test-model  compares a real model's answers with llama.cpp's; downloads both with pip and micromamba
   test-agents long tasks of Claude Code and Codex, aider and the Ollama CLI against a scripted model;
               downloads them. ARGUMENTS name tests, as in: test_agents.Long.test_codex
+  test-replicas
+              three replicas on PostgreSQL behind nginx, with crashes and outages; downloads both with
+              micromamba. ARGUMENTS name tests, as in: test_replicas.Faults
   test-python the tests of the Python packages, against a freshly built wheel
   test-docs   builds the book, checks the links of all Markdown files, and runs the guides' commands
   docs        builds the documentation as a searchable site in target/book; downloads mdBook with micromamba
@@ -73,6 +77,7 @@ fn main() -> ExitCode {
         Some(&"test") => vec![workspace("test", rest)],
         Some(&"test-model") if rest.is_empty() => return report(real_model::test("real_model")),
         Some(&"test-agents") => return report(coding_agents::test(rest)),
+        Some(&"test-replicas") => return report(replicas::build_and_test(rest)),
         Some(&"screenshots") if rest.is_empty() => {
             return report(real_model::test("the_readme_shows"));
         }

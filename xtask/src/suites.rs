@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 use std::{env, thread};
 
-use crate::{coding_agents, docs, print_stderr, program, python, real_model, workspace};
+use crate::{coding_agents, docs, print_stderr, program, python, real_model, replicas, workspace};
 
 /// Log of the Python suites, printed after the output of the Rust suite that runs in parallel.
 const PYTHON_LOG: &str = "target/python-tests.log";
@@ -39,7 +39,7 @@ pub(crate) fn run() -> Result<(), String> {
             timed("downloads (during the build)", || {
                 // Each suite tries again and reports what is missing.
                 let _ = (python::ensure_test_venv(), real_model::fetch(), coding_agents::install());
-                let _ = docs::fetch();
+                let _ = (docs::fetch(), replicas::install());
                 Ok(())
             })
         },
@@ -48,6 +48,7 @@ pub(crate) fn run() -> Result<(), String> {
         // Alone: it compares two engines that each use every core.
         phases.push(timed("real model", || real_model::test("real_model")));
         phases.push(timed("coding agents", coding_agents::test_short));
+        phases.push(timed("replicas", || replicas::test(&[])));
         phases.push(timed("documentation", docs::test));
         phases.extend(in_parallel(
             || timed("Rust", || crate::run(&workspace("test", &["--no-fail-fast"]))),

@@ -70,6 +70,10 @@ pub struct EraseEnvelopesRequest {
 pub struct EraseResponse {
     /// Number of envelopes erased.
     pub erased: u64,
+    /// Replicas that have not yet erased their own copies, because they are stopped, unreachable or still rewriting their
+    /// store. Each does so when it returns; otherwise, delete its data directory. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub pending_replicas: Vec<String>,
 }
 
 /// Request body for exporting an answer as a proof bundle (a file that can be verified offline). The client sends its

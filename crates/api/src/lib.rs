@@ -39,6 +39,7 @@ pub mod models;
 pub mod parameters;
 pub mod patterns;
 pub mod preferences;
+pub mod replicas;
 pub mod schema;
 pub mod status;
 pub mod token;

@@ -220,7 +220,7 @@ pub(super) enum EnvelopeCommand {
         /// Reject an envelope whose time to live has passed (one hour for the envelope of an answer)
         #[arg(long)]
         fresh: bool,
-        /// Require this signer: a node id or public key, as shown by bizra identity list
+        /// Require this signer: a node id or public key, as shown by bizra identity list, or a file saved from /log/replicas
         #[arg(long, value_name = "NODE")]
         signer: Option<String>,
         /// File with a transparency log inclusion proof (tlog-proof) to verify [default: the proof in the bundle]

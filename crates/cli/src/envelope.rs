@@ -3,6 +3,7 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 
+use bizra_api::replicas::ReplicaList;
 use bizra_domain::chain::quorum;
 use bizra_proof::answer::{AnswerPayload, REFUSAL};
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle, verify_conversation_chain};
@@ -60,22 +61,28 @@ const DISPLAY_FIELDS: [&str; 12] = [
 pub(crate) struct EnvelopeVerifyOptions {
     /// Whether an envelope past its TTL is rejected.
     pub requires_fresh: bool,
-    /// Id of the node that must have signed the envelope; `None` accepts any signer.
-    pub signer: Option<NodeId>,
+    /// Ids of the nodes of which one must have signed the envelope; `None` accepts any signer.
+    pub signer: Option<Vec<NodeId>>,
     /// Inputs for verifying inclusion in a transparency log.
     pub log: InclusionProofInputs,
     /// Whether the text report leaves out the question and the answer.
     pub omits_texts: bool,
 }
 
-/// Parses `--signer`, a hex node id or public key, into a node id.
+/// Parses `--signer` into the ids of the accepted nodes: a hex node id or public key, or the path of a saved replica list.
 ///
 /// # Errors
-/// Fails if `text` is neither.
-pub(super) fn parse_signer(text: &str) -> Result<NodeId, CliError> {
-    let of_key = |_| PublicKey::from_hex(text).map(|key| key.node_id());
-    NodeId::from_hex(text).or_else(of_key).map_err(|_| {
-        let reason = "--signer must be a node id or public key, as shown by bizra identity list";
+/// Fails if `text` is none of these.
+pub(super) fn parse_signer(text: &str) -> Result<Vec<NodeId>, CliError> {
+    let of_key = |hex: &str| PublicKey::from_hex(hex).ok().map(|key| key.node_id());
+    let of_file = || {
+        let file = std::io::BufReader::new(std::fs::File::open(text).ok()?);
+        let list: ReplicaList = serde_json::from_reader(file).ok()?;
+        list.replicas.iter().flat_map(|it| &it.public_keys).map(|hex| of_key(hex)).collect()
+    };
+    let one = NodeId::from_hex(text).ok().or_else(|| of_key(text));
+    one.map(|id| vec![id]).or_else(of_file).ok_or_else(|| {
+        let reason = "--signer must be a node id or public key, as shown by bizra identity list, or a file saved from /log/replicas";
         CliError::Usage(reason.to_owned())
     })
 }
@@ -267,8 +274,8 @@ fn verify_envelope_or_bundle(
     };
     let (mut report, verified) = verify_and_extract_bundle(bytes, now_ms, &options);
     let Some((envelope, bundle)) = verified else { return (report, None) };
-    match expectations.signer {
-        Some(wanted) if envelope.public_key.node_id() != wanted => {
+    match &expectations.signer {
+        Some(wanted) if !wanted.contains(&envelope.public_key.node_id()) => {
             let error = "the envelope was signed by a different node than --signer".to_owned();
             report.record_failure("signer", RejectCode::RejectSignature, error);
             return (report, None);

@@ -33,6 +33,7 @@ use bizra_proof::envelope::EnvelopeRetentionPolicy;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 mod agents;
+mod cluster;
 mod embedding;
 mod environment;
 mod http;
@@ -49,6 +50,7 @@ mod validate;
 mod ws;
 
 pub use agents::{AgentsConfig, McpServerConfig};
+pub use cluster::ClusterConfig;
 pub use embedding::EmbeddingConfig;
 pub use http::{HttpConfig, RateLimitConfig};
 pub use hunter::HunterConfig;
@@ -87,6 +89,8 @@ pub struct Config {
     pub gates: GatesConfig,
     /// Persistent storage.
     pub store: StoreConfig,
+    /// Database shared with other replicas.
+    pub cluster: ClusterConfig,
     /// The `[inference]` section: backends, routing and request limits.
     pub inference: InferenceConfig,
     /// Settings for computing text embeddings.

@@ -257,6 +257,12 @@ impl ConfigLayers {
         if let Some(file) = &mut config.hunter.webhook_file {
             *file = expand_home("hunter.webhook_file", file, home)?;
         }
+        if let Some(file) = &mut config.cluster.postgres_url_file {
+            *file = expand_home("cluster.postgres_url_file", file, home)?;
+        }
+        if let Some(file) = &mut config.cluster.postgres_ca_file {
+            *file = expand_home("cluster.postgres_ca_file", file, home)?;
+        }
         if let Some(program) = &mut config.agents.sandbox {
             *program = expand_home("agents.sandbox", program, home)?;
         }

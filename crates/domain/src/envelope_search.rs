@@ -56,7 +56,7 @@ pub struct EnvelopeSearch {
 /// An entry of the envelope log that matches a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EnvelopeMatch {
-    /// Index in the transparency log.
+    /// Index in the transparency log. With replicas, the position in their shared archive.
     pub index: u64,
     /// Time from which retention counts, in Unix milliseconds. It can lag after the node was offline for days.
     pub stored_ms: i64,

@@ -4,6 +4,7 @@
 
 mod budget;
 mod key;
+mod lease;
 pub mod levy;
 mod receipt;
 
@@ -16,6 +17,7 @@ pub use budget::{ApiKeyDenial, ApiKeyRegistry, TokenReservation, UsageUpperBound
 pub use key::{
     ApiKeyLimits, ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, StoredApiKey, ledger_account_name,
 };
+pub use lease::{Leases, QuotaReport, QuotaUpdate};
 pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -38,6 +38,7 @@ pub mod passphrase;
 pub mod pattern;
 pub mod preference;
 pub mod rate;
+pub mod replica;
 pub mod restart;
 pub mod sse;
 pub mod text_stream;

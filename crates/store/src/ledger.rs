@@ -4,6 +4,7 @@
 //! needs no extra fsync, and each answer is charged exactly once, even across crashes.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use bizra_domain::ledger::{
     ALL_TIME, ApiKeyRegistry, LOCAL, LedgerEntry, OWNER, RETENTION_DAYS, StoredApiKey,
@@ -18,7 +19,7 @@ use super::{
     KeyValueTable, KeyValueWriteBatch, Store, StoreError, log, missing_table_as_none, revoked,
 };
 
-fn day_key(day: u32) -> String {
+pub(super) fn day_key(day: u32) -> String {
     format!("day/{day:010}/")
 }
 
@@ -231,12 +232,42 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn save_usage_receipt(&self, receipt: &UsageReceipt) -> Result<(), StoreError> {
-        let mut batch = KeyValueWriteBatch::default();
-        batch.put(
-            KeyValueTable::Ledger,
-            usage_receipt_row_key(receipt.provider, receipt.consumer),
-            receipt,
-        );
-        self.write_rows(batch).await
+        let key = usage_receipt_row_key(receipt.provider, receipt.consumer);
+        self.write_row(KeyValueTable::Ledger, &key, receipt).await
+    }
+
+    /// Reads the usage totals of `days` that have changed since the last call with this `cache`, without those that are only
+    /// in the write-ahead log. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn export_changed_usage(
+        &self,
+        days: RangeInclusive<u32>,
+        cache: &mut UsageExportCache,
+    ) -> Result<Vec<LedgerEntry>, StoreError> {
+        let (from, to) = (day_key(*days.start().max(&(ALL_TIME + 1))), day_key(days.end() + 1));
+        cache.0 = cache.0.split_off(&from);
+        self.read(|read| {
+            let mut changed = Vec::new();
+            let Some(table) =
+                missing_table_as_none(read.open_table(KeyValueTable::Ledger.redb_definition()))?
+            else {
+                return Ok(changed);
+            };
+            for row in table.range(from.as_str()..to.as_str())? {
+                let (key, json) = row?;
+                let (key, json) = (key.value(), json.value());
+                if cache.0.get(key).is_none_or(|known| known != json) {
+                    changed.push(parse_json_row(key, json)?);
+                    cache.0.insert(key.to_owned(), json.to_vec());
+                }
+            }
+            Ok(changed)
+        })
     }
 }
+
+/// Usage rows as [`Store::export_changed_usage`] last read them.
+#[derive(Debug, Default)]
+pub struct UsageExportCache(BTreeMap<String, Vec<u8>>);

@@ -84,6 +84,7 @@ mod patterns;
 mod preferences;
 mod proposals;
 mod replay;
+mod replica;
 mod reputations;
 mod revoked;
 mod rows;
@@ -96,10 +97,14 @@ use about::InodeAndBirthTime;
 pub use anchor::FILE as ANCHOR_FILE;
 pub use chain::PersistedChain;
 pub use copy::{run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file};
+pub use ledger::UsageExportCache;
+pub use log::export::{LogExportCache, LogSegment};
+pub use log::{decode_envelope_row_json, search_stored_envelopes};
 pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
 pub use proposals::SaveProposalOutcome;
+pub use replica::ServiceMembership;
 pub use rows::{KeyValueTable, KeyValueWriteBatch};
 use wal::WalRecord;
 use writer::{PendingWriteGuard, StoreWriter, WriteJob, WriteOp, WriteOpResult};
@@ -515,12 +520,32 @@ impl Store {
         &self,
         erasure: EnvelopesToErase,
     ) -> Result<u64, StoreError> {
-        let WriteOpResult::Erased(erased) =
-            self.submit_write_and_wait(WriteOp::Erase(erasure)).await?
-        else {
-            return Err(StoreError::Closed);
-        };
-        self.submit_write_and_wait(WriteOp::Rewrite).await.map(|_| erased)
+        let erased = self.erase_envelopes(erasure, i64::MAX).await?;
+        self.rewrite().await.map(|()| erased)
+    }
+
+    /// Erases the selected envelopes that were stored up to `until_ms` (Unix milliseconds), and returns their number. Their
+    /// bytes stay in free pages until the next [`Store::rewrite`].
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn erase_envelopes(
+        &self,
+        erasure: EnvelopesToErase,
+        until_ms: i64,
+    ) -> Result<u64, StoreError> {
+        match self.submit_write_and_wait(WriteOp::Erase { erasure, until_ms }).await? {
+            WriteOpResult::Erased(erased) => Ok(erased),
+            _ => Err(StoreError::Closed),
+        }
+    }
+
+    /// Replaces the database file with a copy that has no free pages.
+    ///
+    /// # Errors
+    /// As [`Store::append_envelope`].
+    pub async fn rewrite(&self) -> Result<(), StoreError> {
+        self.submit_write_and_wait(WriteOp::Rewrite).await.map(drop)
     }
 
     /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log `entry`, and the account to

@@ -5,11 +5,14 @@
 //! Envelopes share field names and gates, so each is compressed with a preset dictionary, to about a quarter of its
 //! size.
 
+pub(super) mod export;
+
 use std::cell::RefCell;
 use std::io::{self, Read};
 
 use bizra_domain::envelope_search::{EnvelopeMatch, EnvelopeSearch};
 use bizra_domain::ledger::{PrivateAnswerMetadata, account_from_client_storage_id};
+use bizra_domain::replica::StoredEnvelope;
 use bizra_os::clock;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
@@ -151,8 +154,13 @@ impl<'t> EnvelopeLogTables<'t> {
         Ok(self.state.get(BYTES)?.map_or(0, |bytes| bytes.value()))
     }
 
-    /// Erases the selected envelopes, keeping only the timestamp of each log entry. Returns how many were erased.
-    pub(super) fn erase(&mut self, erasure: &EnvelopesToErase) -> Result<u64, redb::Error> {
+    /// Erases the selected envelopes that were stored up to `until_ms`, keeping only the timestamp of each log entry.
+    /// Returns how many were erased.
+    pub(super) fn erase(
+        &mut self,
+        erasure: &EnvelopesToErase,
+        until_ms: i64,
+    ) -> Result<u64, redb::Error> {
         let mut numbers = Vec::new();
         match erasure {
             EnvelopesToErase::Ids(ids) => {
@@ -171,13 +179,18 @@ impl<'t> EnvelopeLogTables<'t> {
             }
             EnvelopesToErase::All => numbers.extend(0..self.envelope_count()?),
         }
+        // An envelope that is named existed at the time, whatever the clock says.
+        let until_ms =
+            if matches!(erasure, EnvelopesToErase::Ids(_)) { i64::MAX } else { until_ms };
         let (mut erased, mut bytes) = (0, self.size_bytes()?);
         for number in numbers {
             let entry = self
                 .envelopes
                 .get(number)?
                 .map(|it| (envelope_row_timestamp_ms(it.value()), it.value().len()));
-            if let Some((logged_ms, length)) = entry.filter(|(_, length)| *length > TIME_BYTES) {
+            if let Some((logged_ms, length)) =
+                entry.filter(|(at_ms, length)| *at_ms <= until_ms && *length > TIME_BYTES)
+            {
                 self.envelopes.insert(number, &logged_ms.to_be_bytes()[..])?;
                 self.salts.remove(number)?;
                 (erased, bytes) = (erased + 1, bytes.saturating_sub((length - TIME_BYTES) as u64));
@@ -269,8 +282,11 @@ pub(super) fn encode_envelope_row(logged_ms: i64, json: &[u8]) -> io::Result<Vec
     })
 }
 
-/// Decompresses the JSON of an entry; `None` if the entry holds only its timestamp.
-pub(super) fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
+/// Decompresses the envelope JSON of a log entry; `None` if the entry holds only its timestamp.
+///
+/// # Errors
+/// If the entry is damaged.
+pub fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
     let Some(packed @ [_, ..]) = entry.get(TIME_BYTES..) else { return Ok(None) };
     let mut inflate = Decompress::new(false);
     inflate.set_dictionary(DICTIONARY)?;
@@ -421,22 +437,60 @@ pub(super) fn search_envelopes(
             continue;
         }
         let Some(entry) = envelopes.get(index)? else { continue };
-        let (account, mut envelope) = (owner.map(account_from_client_storage_id), None);
-        if let Some(json) = decode_envelope_row_json(entry.value())? {
-            work += json.len();
-            let signed = serde_json::from_slice(&json).map_err(io::Error::other)?;
-            envelope = search.preview_if_matching(&signed, account);
-        }
-        if envelope.is_some() || search.matches_everything() {
-            matches.push(EnvelopeMatch {
-                index,
-                stored_ms: envelope_row_timestamp_ms(entry.value()),
-                account: account.map(str::to_owned),
-                envelope,
-            });
-        }
+        let stored_ms = envelope_row_timestamp_ms(entry.value());
+        matches.extend(match_entry(search, (index, stored_ms), owner, entry.value(), &mut work)?);
     }
     Ok((matches, None))
+}
+
+/// Searches envelopes from the replicas' shared archive, given with their descending positions. Returns the matches and,
+/// if the search stopped at its limit, the `before` with which it continues.
+///
+/// # Errors
+/// If an envelope is damaged.
+pub fn search_stored_envelopes(
+    search: &EnvelopeSearch,
+    envelopes: &[(u64, StoredEnvelope)],
+) -> io::Result<(Vec<EnvelopeMatch>, Option<u64>)> {
+    let (mut matches, mut work) = (Vec::new(), 0);
+    for (position, it) in
+        envelopes.iter().filter(|(_, it)| search.scope.includes(it.owner.as_deref()))
+    {
+        if matches.len() >= search.limit || work >= SEARCH_BYTES_MAX {
+            return Ok((matches, Some(position + 1)));
+        }
+        let entry = it.compressed.as_deref().unwrap_or_default();
+        matches.extend(match_entry(
+            search,
+            (*position, it.stored_ms),
+            it.owner.as_deref(),
+            entry,
+            &mut work,
+        )?);
+    }
+    Ok((matches, None))
+}
+
+/// Matches one log entry against the search text, and adds its decompressed size to `work`.
+fn match_entry(
+    search: &EnvelopeSearch,
+    (index, stored_ms): (u64, i64),
+    owner: Option<&str>,
+    entry: &[u8],
+    work: &mut usize,
+) -> io::Result<Option<EnvelopeMatch>> {
+    let (account, mut envelope) = (owner.map(account_from_client_storage_id), None);
+    if let Some(json) = decode_envelope_row_json(entry)? {
+        *work += json.len();
+        envelope = search.preview_if_matching(&serde_json::from_slice(&json)?, account);
+    }
+    let is_match = envelope.is_some() || search.matches_everything();
+    Ok(is_match.then(|| EnvelopeMatch {
+        index,
+        stored_ms,
+        account: account.map(str::to_owned),
+        envelope,
+    }))
 }
 
 pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {

@@ -135,6 +135,17 @@ impl Store {
         self.submit_write_and_wait(WriteOp::Rows(batch)).await.map(drop)
     }
 
+    pub(super) async fn write_row(
+        &self,
+        table: KeyValueTable,
+        key: &str,
+        value: &impl Serialize,
+    ) -> Result<(), StoreError> {
+        let mut batch = KeyValueWriteBatch::default();
+        batch.put(table, key, value);
+        self.write_rows(batch).await
+    }
+
     /// Looks up a row. Blocks on disk I/O.
     ///
     /// # Errors

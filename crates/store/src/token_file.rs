@@ -63,16 +63,33 @@ pub fn read(data_dir: &Path) -> Result<Zeroizing<String>, TokenError> {
 /// # Errors
 /// When the file cannot be written or the system's RNG fails; the old token is then kept.
 pub fn generate_and_store_token(data_dir: &Path) -> Result<Zeroizing<String>, TokenError> {
+    let text = generate()?;
+    write(data_dir, &text)?;
+    Ok(text)
+}
+
+/// Generates a token in its wire form.
+///
+/// # Errors
+/// When the system's RNG fails.
+pub fn generate() -> Result<Zeroizing<String>, TokenError> {
     let mut secret = [0; SECRET_BYTES];
     getrandom::fill(&mut secret).map_err(TokenError::Random)?;
     let text = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.encode(secret));
     secret.zeroize();
+    Ok(text)
+}
+
+/// Atomically replaces the token file (mode 0600).
+///
+/// # Errors
+/// When the file cannot be written; the old token is then kept.
+pub fn write(data_dir: &Path, text: &str) -> Result<(), TokenError> {
     let mut line = Zeroizing::new(Vec::with_capacity(text.len() + 1));
     line.extend_from_slice(text.as_bytes());
     line.push(b'\n');
     private_file::remove_leftover_temp_files(data_dir)?;
-    private_file::write(data_dir, FILE_NAME, &line)?;
-    Ok(text)
+    Ok(private_file::write(data_dir, FILE_NAME, &line)?)
 }
 
 fn parse_token(text: &str) -> Option<Zeroizing<String>> {

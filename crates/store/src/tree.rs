@@ -73,13 +73,35 @@ fn read_tile_hashes(
     Ok(hashes)
 }
 
-fn compute_log_checkpoint(
+/// Computes the checkpoint of the first `size_max` log entries, or of all if there are fewer.
+pub(super) fn checkpoint_at(
     read: &ReadTransaction,
-    table: &impl ReadableTable<(u8, u64), &'static Hash>,
+    size_max: u64,
 ) -> Result<Checkpoint, redb::Error> {
-    let size = leaf_count(table)?;
-    let root = MerkleTree::new(size, |tile| read_tile_hashes(table, tile)).root()?;
+    let table = missing_table_as_none(read.open_table(TREE))?;
+    let size = table.as_ref().map_or(Ok(0), leaf_count)?.min(size_max);
+    let read_tile = |tile| table.as_ref().map_or(Ok(Vec::new()), |it| read_tile_hashes(it, tile));
+    let root = MerkleTree::new(size, read_tile).root()?;
     Ok(Checkpoint { log: about::read_transparency_log_id(read)?, size, root })
+}
+
+/// Reads the tiles that changed when the log grew from `old_size` to `size` entries.
+pub(super) fn changed_tiles(
+    read: &ReadTransaction,
+    old_size: u64,
+    size: u64,
+) -> Result<Vec<(Tile, Vec<Hash>)>, redb::Error> {
+    let (mut tiles, mut level, mut old_hashes, mut hashes) = (Vec::new(), 0, old_size, size);
+    while old_hashes < hashes {
+        let table = read.open_table(TREE)?;
+        for tile in
+            (old_hashes / TILE_HASHES..).map_while(|index| Tile::at_position(size, level, index))
+        {
+            tiles.push((tile, read_tile_hashes(&table, tile)?));
+        }
+        (level, old_hashes, hashes) = (level + 1, old_hashes / TILE_HASHES, hashes / TILE_HASHES);
+    }
+    Ok(tiles)
 }
 
 impl Store {
@@ -89,14 +111,15 @@ impl Store {
     /// # Errors
     /// As [`Store::list_envelopes`].
     pub fn checkpoint(&self) -> Result<Checkpoint, StoreError> {
-        self.read_after_wal_applied(|read| match missing_table_as_none(read.open_table(TREE))? {
-            Some(table) => compute_log_checkpoint(read, &table),
-            None => {
-                let Ok(root) =
-                    MerkleTree::new(0, |_| Ok::<_, std::convert::Infallible>(vec![])).root();
-                Ok(Checkpoint { log: about::read_transparency_log_id(read)?, size: 0, root })
-            }
-        })
+        self.checkpoint_at(u64::MAX)
+    }
+
+    /// Like [`Store::checkpoint`], but covers only the first `size_max` entries.
+    ///
+    /// # Errors
+    /// As [`Store::list_envelopes`].
+    pub fn checkpoint_at(&self, size_max: u64) -> Result<Checkpoint, StoreError> {
+        self.read_after_wal_applied(|read| checkpoint_at(read, size_max))
     }
 
     /// Returns the hashes of a tile (up to 256 adjacent nodes of the transparency log's Merkle tree), or its log
@@ -186,7 +209,7 @@ impl Store {
             if table.get((0, index))?.is_none_or(|entry| *entry.value() == UNKNOWN_ENTRY) {
                 return Ok(None);
             }
-            let checkpoint = compute_log_checkpoint(read, &table)?;
+            let checkpoint = checkpoint_at(read, u64::MAX)?;
             let mut tree = MerkleTree::new(checkpoint.size, |tile| read_tile_hashes(&table, tile));
             Ok(Some((index, tree.inclusion_proof(index)?, checkpoint)))
         })

@@ -59,7 +59,10 @@ pub(super) enum WriteOp {
         json: Vec<u8>,
         attribution: Option<Box<PrivateAnswerMetadata>>,
     },
-    Erase(EnvelopesToErase),
+    Erase {
+        erasure: EnvelopesToErase,
+        until_ms: i64,
+    },
     /// Compacts the database file by replacing it with a copy that has no free pages.
     Rewrite,
     Charge(LedgerEntry),
@@ -542,7 +545,7 @@ impl StoreWriter {
         let db = db.as_ref().ok_or("failed to reopen the database file")?;
         let applies = self.shared.unapplied_wal_records().is_empty()
             || ops.clone().any(|op| {
-                matches!(op, WriteOp::Append { .. } | WriteOp::Apply(_) | WriteOp::Erase(_))
+                matches!(op, WriteOp::Append { .. } | WriteOp::Apply(_) | WriteOp::Erase { .. })
             })
             || self.check_space_for_wal().is_ok();
         let write = || {
@@ -617,7 +620,7 @@ fn op_size_bytes(op: &WriteOp) -> usize {
         | WriteOp::SetOwner(_)
         | WriteOp::AcceptCopy
         | WriteOp::PruneLog
-        | WriteOp::Erase(_)
+        | WriteOp::Erase { .. }
         | WriteOp::Rewrite
         | WriteOp::Flush
         | WriteOp::Apply(_) => 0,
@@ -660,10 +663,10 @@ fn run_transaction<'a>(
                     );
                     WriteOpResult::Appended(appended)
                 }
-                WriteOp::Erase(erasure) => {
+                WriteOp::Erase { erasure, until_ms } => {
                     ConversationTables::open(&write)?.erase(erasure)?;
                     let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
-                    WriteOpResult::Erased(log.erase(erasure)?)
+                    WriteOpResult::Erased(log.erase(erasure, *until_ms)?)
                 }
                 WriteOp::Conversation(change) => {
                     WriteOpResult::Conversation(ConversationTables::open(&write)?.write(change)?)

@@ -102,6 +102,7 @@ pub(crate) fn handles(metrics: &Metrics) -> ActorHandles {
         envelope: unserved_addr("envelope", metrics),
         hunter: unserved_addr("hunter", metrics),
         ledger: unserved_addr("ledger", metrics),
+        cluster: None,
         accounts: Default::default(),
         audit: scribe(),
         inference: unserved_addr("inference-router", metrics),

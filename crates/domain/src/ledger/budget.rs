@@ -9,6 +9,7 @@ use std::time::Duration;
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::envelope::format_timestamp;
 
+use super::lease::SharedQuotas;
 use super::{
     ANONYMOUS, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER,
     StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
@@ -77,6 +78,19 @@ pub enum ApiKeyDenial {
         "the rest of this API key's token budget is reserved for its other requests; retry when one has finished"
     )]
     Reserved,
+    /// This replica has used up its lease of the budget, and is requesting a larger one.
+    #[error("the rest of this API key's token budget is in use on other replicas; retry shortly")]
+    LeasePending,
+    /// This replica has used up its lease of the budget, and cannot reach the database.
+    #[error(
+        "this replica has used up its share of this API key's token budget, and cannot get more while PostgreSQL is unreachable; retry later"
+    )]
+    LeaseUnavailable,
+    /// The rest of the budget is leased to replicas that are unreachable.
+    #[error(
+        "the rest of this API key's token budget is leased to an unreachable replica; it is released when that replica returns, or at midnight UTC"
+    )]
+    LeaseStranded,
     /// The daily budget is exhausted.
     #[error(
         "this API key has spent its {budget} tokens for today; they are renewed at {renews_at}"
@@ -99,35 +113,42 @@ impl ApiKeyDenial {
             Self::Suspended => "KEY_SUSPENDED",
             Self::Model(_) => "MODEL_NOT_ALLOWED",
             Self::Rate(_) => "KEY_RATE_LIMITED",
-            Self::Reserved => "BUDGET_RESERVED",
+            Self::Reserved | Self::LeasePending | Self::LeaseStranded => "BUDGET_RESERVED",
+            Self::LeaseUnavailable => "CLUSTER_UNAVAILABLE",
             Self::Spent { .. } => "BUDGET_SPENT",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct DailyTokenUsage {
-    spent: u64,
-    reserved: u64,
+pub(super) struct DailyTokenUsage {
+    pub(super) spent: u64,
+    pub(super) reserved: u64,
     /// Rate limiter state: the time, in Unix microseconds, at which the account may again send a full burst of requests
     /// (generic cell rate algorithm, ITU-T I.371).
-    full_at_us: i64,
+    pub(super) full_at_us: i64,
+    /// Rate-limited requests that the other replicas do not know of yet.
+    pub(super) unreported_requests: u64,
+    /// Whether a request has found this replica's lease too small since the last report.
+    pub(super) has_lease_waiters: bool,
 }
 
 /// API keys, and each account's spending for the current day.
 #[derive(Debug, Default)]
 pub struct ApiKeyRegistry {
     /// API keys, indexed by the name of their usage ledger account.
-    keys: BTreeMap<String, StoredApiKey>,
+    pub(super) keys: BTreeMap<String, StoredApiKey>,
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
     /// are excluded.
     holders: HashMap<ClientIdentity, String>,
     /// Whether `holders` has had an entry since the node started.
     has_had_holders: bool,
     day: u32,
-    today: HashMap<String, DailyTokenUsage>,
+    pub(super) today: HashMap<String, DailyTokenUsage>,
     /// Default limits for federation members that have no API key of their own.
     member_terms: ApiKeyLimits,
+    /// Leases and the other replicas' spending; `None` unless this node is a replica.
+    pub(super) shared: Option<SharedQuotas>,
 }
 
 fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
@@ -267,10 +288,21 @@ impl ApiKeyRegistry {
         own.clone().into_iter().chain(shared.map(str::to_owned)).collect()
     }
 
-    /// Tokens that an account has spent today and has currently reserved, in that order.
+    /// Tokens that an account has spent today on all replicas and has currently reserved on this one, in that order.
     pub fn spent_and_reserved_tokens(&self, account: &str, now_ms: i64) -> (u64, u64) {
-        let today = self.today.get(account).filter(|_| self.day == utc_days_since_epoch(now_ms));
-        today.map_or((0, 0), |it| (it.spent, it.reserved))
+        let day = utc_days_since_epoch(now_ms);
+        let own = self.today.get(account).filter(|_| self.day == day).copied().unwrap_or_default();
+        let elsewhere = self.shared.as_ref().map_or(0, |it| it.get(day, account).spent_elsewhere);
+        (own.spent + elsewhere, own.reserved)
+    }
+
+    /// Resets the spending if the day has changed, and returns the day.
+    pub(super) fn roll_over_day(&mut self, now_ms: i64) -> u32 {
+        let day = utc_days_since_epoch(now_ms);
+        if day != self.day {
+            (self.day, self.today) = (day, HashMap::new());
+        }
+        day
     }
 
     /// Usage ledger account that a client's requests are charged to; `None` for a revoked API key.
@@ -298,10 +330,7 @@ impl ApiKeyRegistry {
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
         let (account, day) =
-            (self.account_of(client).ok_or(ApiKeyDenial::Key)?, utc_days_since_epoch(now_ms));
-        if day != self.day {
-            (self.day, self.today) = (day, HashMap::new());
-        }
+            (self.account_of(client).ok_or(ApiKeyDenial::Key)?, self.roll_over_day(now_ms));
         let spending = self.today.entry(account.clone()).or_default();
         let UsageUpperBound { model, input_max, output_max } = estimate;
         let model = model.map(str::to_owned);
@@ -309,10 +338,15 @@ impl ApiKeyRegistry {
             TokenReservation { account, day, model, input_max, output_max, priority: 1 };
         let member_terms =
             matches!(client, ClientIdentity::Member(_)).then_some(&self.member_terms);
-        if let Some(terms) =
-            self.keys.get(&reservation.account).map(|key| &key.terms).or(member_terms)
-        {
-            enforce_api_key_limits(terms, spending, &mut reservation, now_ms)?;
+        let key = self.keys.get(&reservation.account);
+        if let Some(terms) = key.map(|key| &key.terms).or(member_terms) {
+            enforce_api_key_limits(
+                terms,
+                key.and(self.shared.as_ref()),
+                spending,
+                &mut reservation,
+                now_ms,
+            )?;
         }
         spending.reserved += reservation.reserved_tokens();
         Ok(reservation)
@@ -330,18 +364,19 @@ impl ApiKeyRegistry {
         now_ms: i64,
     ) -> Result<(), ApiKeyDenial> {
         let account = self.account_of(client).ok_or(ApiKeyDenial::Key)?;
-        let before = self.today.get(&account).map_or(0, |it| it.full_at_us);
+        let before = self.today.get(&account).copied().unwrap_or_default();
         match self.reserve(
             client,
             UsageUpperBound { model: None, input_max: 0, output_max: 1 },
             now_ms,
         ) {
             Ok(reservation) => self.settle_reservation(&reservation, 0),
-            Err(ApiKeyDenial::Reserved) => {}
+            Err(ApiKeyDenial::Reserved | ApiKeyDenial::LeasePending) => {}
             Err(denial) => return Err(denial),
         }
         if let Some(usage) = self.today.get_mut(&account).filter(|_| !is_counted) {
-            usage.full_at_us = before;
+            usage.full_at_us = before.full_at_us;
+            usage.unreported_requests = before.unreported_requests;
         }
         Ok(())
     }
@@ -357,9 +392,15 @@ impl ApiKeyRegistry {
     }
 }
 
+/// Returns the average time between requests that a rate limit allows, in microseconds.
+pub(super) fn request_interval_us(requests_per_minute: u32) -> i64 {
+    MINUTE_US / i64::from(requests_per_minute.max(1))
+}
+
 /// Applies a key's limits to a reservation, and counts the request against the rate limit.
 fn enforce_api_key_limits(
     limits: &ApiKeyLimits,
+    shared: Option<&SharedQuotas>,
     daily_usage: &mut DailyTokenUsage,
     reservation: &mut TokenReservation,
     now_ms: i64,
@@ -373,11 +414,15 @@ fn enforce_api_key_limits(
         None => reservation.model = limits.models.first().cloned(),
     }
     let budget = limits.tokens_per_day.unwrap_or(u64::MAX);
-    match budget.saturating_sub(daily_usage.spent) {
+    let leased = limits.tokens_per_day.and(shared);
+    let quota = leased.map(|it| it.get(reservation.day, &reservation.account)).unwrap_or_default();
+    let unspent = budget.saturating_sub(daily_usage.spent + quota.spent_elsewhere);
+    match unspent.saturating_sub(quota.stranded) {
         // No fallback for models that generate no tokens, such as embedders.
         0 if limits.fallback_model.is_some() && reservation.output_max > 0 => {
             reservation.model.clone_from(&limits.fallback_model)
         }
+        0 if unspent > 0 => return Err(ApiKeyDenial::LeaseStranded),
         0 => {
             let renews_ms = (i64::from(reservation.day) + 1) * DAY_MS;
             let (renews_at, wait) = (
@@ -387,6 +432,14 @@ fn enforce_api_key_limits(
             return Err(ApiKeyDenial::Spent { budget, renews_at, wait });
         }
         left if left <= daily_usage.reserved => return Err(ApiKeyDenial::Reserved),
+        _ if leased.is_some() && quota.granted <= daily_usage.spent + daily_usage.reserved => {
+            daily_usage.has_lease_waiters = true;
+            return Err(match leased.is_some_and(|it| it.is_offline(now_ms)) {
+                false => ApiKeyDenial::LeasePending,
+                true if quota.granted > daily_usage.spent => ApiKeyDenial::Reserved,
+                true => ApiKeyDenial::LeaseUnavailable,
+            });
+        }
         left => {
             reservation.output_max =
                 reservation.output_max.min(left.try_into().unwrap_or(usize::MAX))
@@ -395,14 +448,17 @@ fn enforce_api_key_limits(
     if let Some(count) = limits.requests_per_minute {
         let now_us = now_ms.saturating_mul(1000);
         let latest_us = now_us.saturating_add(MINUTE_US);
-        // If the clock steps back, a key loses at most one minute of requests.
-        daily_usage.full_at_us = daily_usage.full_at_us.clamp(now_us, latest_us);
-        let whole_at_us =
-            daily_usage.full_at_us.saturating_add(MINUTE_US / i64::from(count.max(1)));
+        // Each replica can admit a full burst before it learns of the others'. A longer wait means that the clock has
+        // stepped back.
+        let debt_us_max = MINUTE_US * i64::from(shared.map_or(1, |it| it.replicas.max(1)));
+        daily_usage.full_at_us =
+            daily_usage.full_at_us.clamp(now_us, now_us.saturating_add(debt_us_max));
+        let whole_at_us = daily_usage.full_at_us.saturating_add(request_interval_us(count));
         if whole_at_us > latest_us {
             return Err(ApiKeyDenial::Rate(Duration::from_micros(whole_at_us.abs_diff(latest_us))));
         }
         daily_usage.full_at_us = whole_at_us;
+        daily_usage.unreported_requests += 1;
     }
     reservation.priority = limits.priority.unwrap_or(1);
     Ok(())

@@ -1,0 +1,282 @@
+//! Connections to PostgreSQL: TLS, timeouts, notifications and schema migrations.
+
+use std::error::Error;
+use std::fmt;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
+use tokio_postgres::types::Type;
+use tokio_postgres::{AsyncMessage, Client, Config};
+use tokio_postgres_rustls::MakeRustlsConnect;
+use tokio_util::task::AbortOnDropHandle;
+
+/// Schema versions, from 1. Never edit one that was released. During a rolling update the previous release uses the new
+/// schema, so a migration must keep that working.
+const MIGRATIONS: [&str; 1] = [include_str!("../migrations/0001_initial.sql")];
+
+/// Timeout for connecting to one host, and for calls that normally take milliseconds.
+pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for work on a whole table: a migration or an erasure.
+pub(crate) const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The functions rely on a new snapshot after each lock. The timeouts free the locks and the connection of a replica
+/// that was cut off.
+const SESSION_SETTINGS: &str = "SET search_path = bizra; SET default_transaction_isolation = 'read committed'; SET jit = off; \
+    SET idle_in_transaction_session_timeout = '10s'; SET lock_timeout = '15s'; \
+    SET tcp_user_timeout = '10s'; SET tcp_keepalives_idle = 30";
+
+/// Error from PostgreSQL or the connection to it, with its causes. Never contains the password.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct DatabaseError(pub(crate) String);
+
+impl From<tokio_postgres::Error> for DatabaseError {
+    fn from(error: tokio_postgres::Error) -> Self {
+        Self(match (error.as_db_error(), error.source()) {
+            // Without the details, which can quote a row.
+            (Some(error), _) => error.message().to_owned(),
+            // The driver has no error kinds.
+            (None, Some(cause)) if error.to_string().contains("TLS") => format!(
+                "{error}: {cause}; set cluster.postgres_ca_file to the server's certificate authority, or add sslmode=disable \
+                 to the URL on a trusted network"
+            ),
+            (None, Some(cause)) => format!("{error}: {cause}"),
+            (None, None) => error.to_string(),
+        })
+    }
+}
+
+impl From<serde_json::Error> for DatabaseError {
+    fn from(error: serde_json::Error) -> Self {
+        Self(format!("unexpected data in the database: {error}"))
+    }
+}
+
+/// Channel on which replicas ask each other to act before their next periodic turn.
+#[derive(Clone, Copy, Debug)]
+pub enum NotificationChannel {
+    /// A key or the token has changed, or a replica needs a larger lease.
+    Sync,
+    /// A reader is waiting for the latest envelopes and usage.
+    Upload,
+}
+
+/// Address, credentials and trusted certificates of a PostgreSQL database.
+#[derive(Clone)]
+pub struct ConnectionSettings {
+    config: Config,
+    tls: MakeRustlsConnect,
+}
+
+impl fmt::Debug for ConnectionSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.config.get_hosts().fmt(f)
+    }
+}
+
+impl ConnectionSettings {
+    /// Parses a libpq connection URL. TLS is required for other machines unless it has `sslmode=disable`. The server's
+    /// certificate is always verified, against the PEM file `ca_file` or else the system's roots.
+    ///
+    /// # Errors
+    /// If the URL is invalid or `ca_file` cannot be read.
+    pub fn new(url: &str, ca_file: Option<&Path>) -> Result<Self, DatabaseError> {
+        if url.contains("sslrootcert=") {
+            return Err(DatabaseError(
+                "use cluster.postgres_ca_file instead of sslrootcert".into(),
+            ));
+        }
+        // The driver does not know these modes, because it leaves verification to the TLS library.
+        let url = url.replace("sslmode=verify-full", "sslmode=require");
+        let mut config: Config = url.replace("sslmode=verify-ca", "sslmode=require").parse()?;
+        if config.get_ssl_mode() == SslMode::Prefer {
+            let is_local = config.get_hosts().iter().all(is_on_this_machine)
+                && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
+            config.ssl_mode(if is_local && ca_file.is_none() {
+                SslMode::Disable
+            } else {
+                SslMode::Require
+            });
+        }
+        config.connect_timeout(SHORT_TIMEOUT).tcp_user_timeout(2 * SHORT_TIMEOUT);
+        config.keepalives_idle(6 * SHORT_TIMEOUT).application_name("bizra");
+        // With several hosts, this finds the primary after a failover.
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add_parsable_certificates(match ca_file {
+            Some(path) => CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(
+                |error| DatabaseError(format!("cannot read {}: {error}", path.display())),
+            )?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
+        let tls = rustls::ClientConfig::builder_with_provider(
+            rustls::crypto::ring::default_provider().into(),
+        )
+        .with_safe_default_protocol_versions()
+        .map_err(|error| DatabaseError(error.to_string()))?;
+        let tls = MakeRustlsConnect::new(tls.with_root_certificates(roots).with_no_client_auth());
+        Ok(Self { config, tls })
+    }
+
+    /// Opens a connection, and brings the schema `bizra` up to date.
+    ///
+    /// # Errors
+    /// If the database refuses the connection or does not respond within 5 s per host.
+    pub async fn connect(&self) -> Result<DatabaseConnection, DatabaseError> {
+        self.open("", Arc::default()).await
+    }
+
+    /// Like [`ConnectionSettings::connect`], and signals `wake` on each notification on `channel`.
+    ///
+    /// # Errors
+    /// As [`ConnectionSettings::connect`].
+    pub async fn listen(
+        &self,
+        channel: NotificationChannel,
+        wake: Arc<Notify>,
+    ) -> Result<DatabaseConnection, DatabaseError> {
+        let statement = match channel {
+            NotificationChannel::Sync => "LISTEN bizra_sync",
+            NotificationChannel::Upload => "LISTEN bizra_upload",
+        };
+        self.open(statement, wake).await
+    }
+
+    async fn open(
+        &self,
+        statement: &str,
+        wake: Arc<Notify>,
+    ) -> Result<DatabaseConnection, DatabaseError> {
+        let opening = async {
+            let (client, mut connection) = self.config.connect(self.tls.clone()).await?;
+            let driver = AbortOnDropHandle::new(tokio::spawn(async move {
+                while let Some(Ok(message)) =
+                    poll_fn(|context| connection.poll_message(context)).await
+                {
+                    if let AsyncMessage::Notification(_) = message {
+                        wake.notify_one();
+                    }
+                }
+            }));
+            client.batch_execute(&format!("{SESSION_SETTINGS}; {statement}")).await?;
+            // The query fails if there is no schema yet.
+            let is_current = schema_version(&client).await.is_ok_and(|it| it >= MIGRATIONS.len());
+            Ok::<_, DatabaseError>((DatabaseConnection { client, driver }, is_current))
+        };
+        let limit = SHORT_TIMEOUT * self.config.get_hosts().len().clamp(1, 4) as u32;
+        let (mut connection, is_current) =
+            timeout(limit, Box::pin(opening)).await.map_err(|_| timeout_error(limit))??;
+        if !is_current {
+            timeout(TABLE_TIMEOUT, migrate(&mut connection.client))
+                .await
+                .map_err(|_| timeout_error(TABLE_TIMEOUT))??;
+        }
+        Ok(connection)
+    }
+}
+
+fn is_on_this_machine(host: &Host) -> bool {
+    match host {
+        Host::Tcp(name) => {
+            name == "localhost" || name.parse().is_ok_and(|it: IpAddr| it.is_loopback())
+        }
+        Host::Unix(_) => true,
+    }
+}
+
+fn timeout_error(limit: Duration) -> DatabaseError {
+    DatabaseError(format!("no response within {} s", limit.as_secs()))
+}
+
+async fn schema_version(client: &Client) -> Result<usize, tokio_postgres::Error> {
+    let row = client.query_typed_one("SELECT count(*) FROM migrations", &[]).await?;
+    row.try_get(0).map(|count: i64| count as usize)
+}
+
+/// Applies the missing migrations in one transaction. Replicas that start together take turns.
+async fn migrate(client: &mut Client) -> Result<(), tokio_postgres::Error> {
+    let transaction = client.transaction().await?;
+    transaction
+        .batch_execute(
+            "SELECT pg_advisory_xact_lock(hashtext('bizra')); CREATE SCHEMA IF NOT EXISTS bizra; \
+             CREATE TABLE IF NOT EXISTS migrations (version integer PRIMARY KEY, applied_at timestamptz DEFAULT now())",
+        )
+        .await?;
+    let applied = schema_version(transaction.client()).await?;
+    for (number, sql) in (1..).zip(MIGRATIONS).skip(applied) {
+        transaction
+            .batch_execute(&format!("{sql}; INSERT INTO migrations VALUES ({number})"))
+            .await?;
+    }
+    transaction.commit().await
+}
+
+/// An open connection, closed on drop. Each method is one round trip and one transaction. After a [`DatabaseError`], a
+/// change may or may not have been committed.
+#[derive(Debug)]
+pub struct DatabaseConnection {
+    client: Client,
+    driver: AbortOnDropHandle<()>,
+}
+
+impl DatabaseConnection {
+    /// Whether the connection was lost or has timed out.
+    pub fn is_closed(&self) -> bool {
+        self.client.is_closed()
+    }
+
+    /// Calls one of the schema's SQL functions.
+    pub(crate) async fn call<T: DeserializeOwned>(
+        &self,
+        function: &'static str,
+        argument: &impl Serialize,
+        limit: Duration,
+    ) -> Result<T, DatabaseError> {
+        let sql = format!("SELECT coalesce({function}($1::jsonb), 'null')::text");
+        let argument = serde_json::to_string(argument)?;
+        let row =
+            timeout(limit, self.client.query_typed_one(&sql, &[(&argument, Type::TEXT)])).await;
+        let row = row.map_err(|_| {
+            // Later calls would queue behind this one.
+            self.driver.abort();
+            timeout_error(limit)
+        })??;
+        Ok(serde_json::from_str(row.try_get(0)?)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_machine_is_reached_without_tls_only_on_request() {
+        for (url, mode) in [
+            ("postgres://localhost/x", SslMode::Disable),
+            ("host=/run/postgresql", SslMode::Disable),
+            ("postgres://db/x?sslmode=disable", SslMode::Disable),
+            ("postgres://db/x", SslMode::Require),
+            ("postgres://localhost,db/x?sslmode=prefer", SslMode::Require),
+            ("hostaddr=192.0.2.1", SslMode::Require),
+            ("postgres://[::1]/x?sslmode=verify-full", SslMode::Require),
+        ] {
+            assert_eq!(
+                ConnectionSettings::new(url, None).unwrap().config.get_ssl_mode(),
+                mode,
+                "{url}"
+            );
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! One typed method for each SQL function of the schema.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry};
+use bizra_domain::replica::StoredEnvelope;
+use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary};
+use bizra_proof::identity::IdentityInfo;
+use bizra_proof::tlog::{InclusionProof, MerkleTree, Tile};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::connection::{SHORT_TIMEOUT, TABLE_TIMEOUT};
+use crate::protocol::{
+    ApiKeyRow, Bytea, EnvelopeRow, ErasureSelection, OwnerToken, PruneRequest, RegisterRequest,
+    RegisterResponse, ReplicaRow, SigningKeyRow, SyncRequest, SyncResponse, TileRow, UploadRequest,
+    UploadResponse, replace_nul,
+};
+use crate::{DatabaseConnection, DatabaseError};
+
+/// Timeout for calls that read or write thousands of rows.
+const BULK_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Compressed bytes after which a scan of envelopes stops.
+const SCAN_BYTES_MAX: usize = 2 << 20;
+
+impl DatabaseConnection {
+    /// Registers a replica. Fails if one of the keys to import has the name of a different key.
+    pub async fn register(
+        &self,
+        request: &RegisterRequest<'_>,
+    ) -> Result<RegisterResponse, DatabaseError> {
+        self.call("register", request, BULK_TIMEOUT).await
+    }
+
+    /// Reports spending, changes leases, and returns what other replicas have changed.
+    pub async fn sync(&self, request: &SyncRequest<'_>) -> Result<SyncResponse, DatabaseError> {
+        self.call("sync", request, SHORT_TIMEOUT).await
+    }
+
+    /// Creates, changes or revokes an API key, unless its name is taken or it is already revoked.
+    pub async fn put_key(
+        &self,
+        key: &ApiKeyRow,
+    ) -> Result<Result<(), ApiKeyManagementError>, DatabaseError> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        enum PutKeyOutcome {
+            Stored,
+            Revoked,
+            Exists(String),
+        }
+        Ok(match self.call("put_key", key, SHORT_TIMEOUT).await? {
+            PutKeyOutcome::Stored => Ok(()),
+            PutKeyOutcome::Revoked => Err(ApiKeyManagementError::Unknown),
+            PutKeyOutcome::Exists(name) => Err(ApiKeyManagementError::Exists(name)),
+        })
+    }
+
+    /// Replaces the owner's token.
+    pub async fn put_token(&self, token: &OwnerToken) -> Result<(), DatabaseError> {
+        self.call("put_token", token, SHORT_TIMEOUT).await
+    }
+
+    /// Stores usage and envelopes. Idempotent.
+    pub async fn upload(
+        &self,
+        mut request: UploadRequest,
+    ) -> Result<UploadResponse, DatabaseError> {
+        // A model server chooses the names of its models, and must not be able to block every upload.
+        request.usage.iter_mut().for_each(|it| it.model = replace_nul(&it.model));
+        self.call("upload", &request, BULK_TIMEOUT).await
+    }
+
+    /// Asks all replicas to upload now. Returns the number of complete uploads so far, by id of each live replica.
+    pub async fn request_uploads(&self) -> Result<BTreeMap<String, u64>, DatabaseError> {
+        self.call("request_uploads", &(), BULK_TIMEOUT).await
+    }
+
+    /// Erases archived envelopes, and records the erasure for the replicas. Returns the number erased.
+    pub async fn erase(&self, selection: &ErasureSelection) -> Result<u64, DatabaseError> {
+        self.call("erase", selection, TABLE_TIMEOUT).await
+    }
+
+    /// Deletes expired leases and usage, and the content of up to 100,000 expired envelopes.
+    pub async fn prune(&self, request: &PruneRequest<'_>) -> Result<(), DatabaseError> {
+        self.call("prune", request, BULK_TIMEOUT).await
+    }
+
+    /// Returns the daily usage of one account, or of all, summed over the replicas.
+    pub async fn usage_between(
+        &self,
+        days: RangeInclusive<u32>,
+        account: Option<&str>,
+    ) -> Result<Vec<LedgerEntry>, DatabaseError> {
+        let request = json!({ "first": days.start(), "last": days.end(), "account": account });
+        self.call("usage_between", &request, BULK_TIMEOUT).await
+    }
+
+    /// Lists all replicas, including those that were scaled away.
+    pub async fn list_replicas(&self) -> Result<Vec<ReplicaRow>, DatabaseError> {
+        self.call("list_replicas", &(), BULK_TIMEOUT).await
+    }
+
+    /// Looks up an archived envelope.
+    pub async fn find_envelope(
+        &self,
+        id: EnvelopeId,
+    ) -> Result<Option<StoredEnvelope>, DatabaseError> {
+        let row: Option<EnvelopeRow> =
+            self.call("find_envelope", &Bytea(id.0), BULK_TIMEOUT).await?;
+        Ok(row.map(Into::into))
+    }
+
+    /// Returns an envelope's inclusion proof in the log of the replica that signed it, and that replica's keys.
+    pub async fn find_proof(
+        &self,
+        id: EnvelopeId,
+    ) -> Result<Option<(InclusionProof, Vec<IdentityInfo>)>, DatabaseError> {
+        #[derive(Deserialize)]
+        struct ProofParts {
+            index: u64,
+            size: u64,
+            checkpoint: String,
+            keys: Vec<SigningKeyRow>,
+            tiles: Vec<TileRow>,
+        }
+        let found = self.call("find_proof", &Bytea(id.0), BULK_TIMEOUT).await?;
+        let Some(ProofParts { index, size, checkpoint, keys, tiles }) = found else {
+            return Ok(None);
+        };
+        let read = |tile: Tile| {
+            let row = tiles.iter().find(|it| (it.level, it.index) == (tile.level, tile.index));
+            row.map(|it| it.hashes.0.as_chunks().0.to_vec()).ok_or_else(|| {
+                DatabaseError(format!("the archived transparency log lacks tile {}", tile.path()))
+            })
+        };
+        let hashes = MerkleTree::new(size, read).inclusion_proof(index)?;
+        Ok(Some((
+            InclusionProof { index, hashes, checkpoint },
+            keys.into_iter().map(Into::into).collect(),
+        )))
+    }
+
+    /// Lists up to `limit` answers of a conversation with the id of their replica; each replica's are newest first.
+    pub async fn list_turns(
+        &self,
+        conversation: &str,
+        limit: usize,
+    ) -> Result<Vec<(String, EnvelopeId)>, DatabaseError> {
+        let request = json!({ "conversation": replace_nul(conversation), "limit": limit });
+        let rows: Vec<(String, Bytea<_>)> = self.call("list_turns", &request, BULK_TIMEOUT).await?;
+        Ok(rows.into_iter().map(|(replica, id)| (replica, EnvelopeId(id.0))).collect())
+    }
+
+    /// Lists one page of all replicas' envelopes, newest first.
+    pub async fn list_envelopes(
+        &self,
+        page: &EnvelopeLogPageQuery,
+    ) -> Result<Vec<EnvelopeSummary>, DatabaseError> {
+        let after = page.after.map(|id| Bytea(id.0));
+        let request = json!({ "limit": page.limit, "since_ms": page.since_ms, "after": after });
+        let rows: Vec<(Bytea<_>, Bytea<_>)> =
+            self.call("list_envelopes", &request, BULK_TIMEOUT).await?;
+        Ok(rows
+            .into_iter()
+            .map(|(id, head)| EnvelopeSummary::from_bytes(EnvelopeId(id.0), &head.0))
+            .collect())
+    }
+
+    /// Reads up to `limit` envelopes, or about 2 MiB, of one account or of all. Returns each with its position in the
+    /// archive, descending from below `before`.
+    pub async fn scan_envelopes(
+        &self,
+        account: Option<&str>,
+        before: u64,
+        limit: usize,
+    ) -> Result<Vec<(u64, StoredEnvelope)>, DatabaseError> {
+        let account = account.map(replace_nul);
+        let request = json!({ "account": account, "before": before, "limit": limit, "bytes_max": SCAN_BYTES_MAX });
+        let rows: Vec<(u64, EnvelopeRow)> =
+            self.call("scan_envelopes", &request, BULK_TIMEOUT).await?;
+        Ok(rows.into_iter().map(|(position, row)| (position, row.into())).collect())
+    }
+}

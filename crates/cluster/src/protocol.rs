@@ -1,0 +1,386 @@
+//! Arguments and results of the schema's SQL functions.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bizra_domain::ledger::{LedgerEntry, QuotaReport, QuotaUpdate, StoredApiKey};
+use bizra_domain::replica::{ReplicaState, StoredEnvelope};
+use bizra_proof::digest::Digest;
+use bizra_proof::envelope::log::EnvelopesToErase;
+use bizra_proof::envelope::{EnvelopeId, EnvelopeSummary};
+use bizra_proof::identity::{IdentityInfo, PublicKey};
+use bizra_proof::question::Salt;
+use bizra_proof::rotation::KeyRotation;
+use bizra_proof::tlog::{Hash, Tile};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Value, json};
+
+/// Bytes in PostgreSQL's text format: `\x` and hex digits.
+#[derive(Clone, Debug)]
+pub struct Bytea<T>(pub T);
+
+impl<T: AsRef<[u8]>> Serialize for Bytea<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        format!("\\x{}", base16ct::lower::encode_string(self.0.as_ref())).serialize(serializer)
+    }
+}
+
+impl<'de, T: TryFrom<Vec<u8>>> Deserialize<'de> for Bytea<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let bytes = text.strip_prefix("\\x").and_then(|it| base16ct::lower::decode_vec(it).ok());
+        bytes
+            .and_then(|it| it.try_into().ok())
+            .map(Self)
+            .ok_or_else(|| D::Error::custom("invalid bytea"))
+    }
+}
+
+/// The owner's bearer token. Redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnerToken(pub String);
+
+impl fmt::Debug for OwnerToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("OwnerToken")
+    }
+}
+
+/// Row of the `api_keys` table.
+#[derive(Debug, Serialize)]
+pub struct ApiKeyRow {
+    digest: Digest,
+    name: String,
+    account: String,
+    tokens_per_day: Option<u64>,
+    /// The key as JSON text, because `jsonb` rejects NUL characters.
+    record: Option<String>,
+}
+
+impl ApiKeyRow {
+    /// Creates the row of a valid or a revoked key.
+    pub fn new(key: &StoredApiKey, is_revoked: bool) -> Self {
+        Self {
+            digest: key.digest,
+            name: key.name.clone(),
+            account: key.ledger_account(),
+            tokens_per_day: key.terms.tokens_per_day,
+            record: (!is_revoked).then(|| json!(key).to_string()),
+        }
+    }
+}
+
+/// First request of a replica on its sync connection.
+#[derive(Debug, Serialize)]
+pub struct RegisterRequest<'a> {
+    /// Id of the replica's transparency log, in hex.
+    pub replica: &'a str,
+    /// Name for operators: the host name.
+    pub name: String,
+    /// Id of the service that the replica belonged to so far.
+    pub service: Option<&'a str>,
+    /// The replica's token, which becomes the service's if the database is empty.
+    pub owner_token: OwnerToken,
+    /// The replica's API keys; those that the database has never had are imported.
+    pub keys: Vec<ApiKeyRow>,
+    /// Id of the oldest envelope of a node that joins for the first time, by which a copy of another replica is recognized.
+    pub first_envelope: Option<Bytea<[u8; 16]>>,
+}
+
+/// Response to a [`RegisterRequest`].
+#[derive(Debug, Deserialize)]
+pub struct RegisterResponse {
+    /// Random id of the service, created with the schema.
+    pub service: String,
+    /// Fencing token, valid until the replica registers again.
+    pub epoch: u64,
+    /// Id of the latest erasure that the replica has confirmed, or that came before it joined.
+    pub last_erasure: u64,
+}
+
+/// Position up to which a replica knows the shared state. The default requests all of it.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct SyncCursor {
+    /// Number of changes to API keys.
+    pub revision: u64,
+    /// Ids of the live replicas.
+    pub live: Vec<String>,
+    xmin: u64,
+}
+
+/// Periodic request that reports a replica's spending and asks for leases.
+#[derive(Debug, Serialize)]
+pub struct SyncRequest<'a> {
+    /// Id of the replica.
+    pub replica: &'a str,
+    /// Fencing token from [`RegisterResponse`].
+    pub epoch: u64,
+    /// Cursor from the previous response.
+    pub cursor: &'a SyncCursor,
+    /// Current UTC day on the replica, counted from the Unix epoch.
+    pub day: u32,
+    /// Accounts whose spending or lease has changed.
+    pub reports: Vec<QuotaReport>,
+    /// Whether leases may shrink: the smaller ones are on the replica's disk, so a restart cannot revive the old ones.
+    pub may_release: bool,
+    /// Whether to make all replicas sync now, so that they release budget for a waiting request.
+    pub is_urgent: bool,
+    /// Whether the replica is shutting down and releases all leases.
+    pub is_stopping: bool,
+    /// Whether it has also uploaded everything, so that its data directory may be deleted.
+    pub is_stopped: bool,
+}
+
+/// Changes since the cursor of a [`SyncRequest`].
+#[derive(Debug, Deserialize)]
+pub struct SyncResponse {
+    /// Cursor for the next request.
+    pub cursor: SyncCursor,
+    /// Current token of the service.
+    pub owner_token: OwnerToken,
+    /// Changed API keys by digest, with `None` for a revoked one. After revision 0, these are all valid keys.
+    #[serde(deserialize_with = "deserialize_keys")]
+    pub keys: Vec<(Digest, Option<StoredApiKey>)>,
+    /// Changed leases and totals.
+    pub updates: Vec<QuotaUpdate>,
+}
+
+fn deserialize_keys<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<(Digest, Option<StoredApiKey>)>, D::Error> {
+    let parse = |(digest, record): (Digest, Option<String>)| {
+        record.as_deref().map(parse_key).transpose().map(|key| (digest, key))
+    };
+    Vec::deserialize(deserializer)?
+        .into_iter()
+        .map(parse)
+        .collect::<Result<_, _>>()
+        .map_err(D::Error::custom)
+}
+
+/// Parses a key's record. A key with a limit from a later release is suspended on this replica, which cannot enforce it.
+fn parse_key(record: &str) -> serde_json::Result<StoredApiKey> {
+    serde_json::from_str(record).or_else(|_| {
+        let key: Value = serde_json::from_str(record)?;
+        let terms = json!({ "member": key["terms"]["member"], "tokens_per_day": 0 });
+        serde_json::from_value(json!({ "name": key["name"], "digest": key["digest"], "terms": terms, "is_suspended": true }))
+    })
+}
+
+/// Periodic request that copies a replica's new usage and envelopes to the database.
+#[derive(Debug, Default, Serialize)]
+pub struct UploadRequest {
+    /// Id of the replica.
+    pub replica: String,
+    /// Id of the latest erasure that the replica had applied before it read `segment`.
+    pub last_erasure: u64,
+    /// The replica's daily totals that have changed.
+    pub usage: Vec<LedgerEntry>,
+    /// Replica whose totals these are, if this one has inherited them from a copied data directory.
+    pub usage_replica: Option<String>,
+    /// Whether no free page of the replica's store holds text that was erased up to `last_erasure`.
+    pub is_compacted: bool,
+    /// Day up to which usage is uploaded after this request; `None` keeps the stored day.
+    pub usage_day: Option<u32>,
+    /// New part of the transparency log. Ignored while an erasure is pending.
+    pub segment: Option<LogSegmentUpload>,
+    /// Whether the replica had nothing more to upload.
+    pub is_complete: bool,
+}
+
+/// Consecutive entries of a transparency log, with what is needed to prove their inclusion.
+#[derive(Debug, Serialize)]
+pub struct LogSegmentUpload {
+    /// Index of the first entry; must equal the size of the archived log.
+    pub start: u64,
+    /// Size of the log after this segment.
+    pub end: u64,
+    /// Signed checkpoint of size `end` (C2SP signed note).
+    pub checkpoint: String,
+    /// Envelopes of the entries.
+    pub envelopes: Vec<EnvelopeRow>,
+    /// Merkle tiles that the entries have changed.
+    pub tiles: Vec<TileRow>,
+    /// All signing keys of the replica.
+    pub keys: Vec<SigningKeyRow>,
+}
+
+/// State of a replica's archive after an [`UploadRequest`].
+#[derive(Debug, Deserialize)]
+pub struct UploadResponse {
+    /// Number of archived log entries.
+    pub size: u64,
+    /// Signed checkpoint of that size; `None` before the first segment.
+    pub checkpoint: Option<String>,
+    /// Day up to which usage was uploaded; 0 if none was.
+    pub usage_day: u32,
+    /// Oldest erasure that the replica has yet to apply.
+    pub erasure: Option<PendingErasure>,
+}
+
+/// An erasure that a replica must apply to its own store.
+#[derive(Debug, Deserialize)]
+pub struct PendingErasure {
+    /// Id, which increases with each erasure.
+    pub id: u64,
+    /// Envelopes to erase.
+    pub selection: ErasureSelection,
+    /// Time since the erasure was requested, in milliseconds. Unlike a timestamp, it needs no synchronized clocks.
+    pub age_ms: i64,
+}
+
+/// Stored form of [`EnvelopesToErase`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ErasureSelection {
+    /// Envelopes with these ids.
+    Ids(Vec<Bytea<[u8; 16]>>),
+    /// Answers for this account.
+    Account(String),
+    /// All envelopes.
+    All,
+}
+
+impl From<EnvelopesToErase> for ErasureSelection {
+    fn from(selection: EnvelopesToErase) -> Self {
+        match selection {
+            EnvelopesToErase::Ids(ids) => Self::Ids(ids.iter().map(|id| Bytea(id.0)).collect()),
+            EnvelopesToErase::Owner(account) => Self::Account(replace_nul(&account)),
+            EnvelopesToErase::All => Self::All,
+        }
+    }
+}
+
+impl From<ErasureSelection> for EnvelopesToErase {
+    fn from(selection: ErasureSelection) -> Self {
+        match selection {
+            ErasureSelection::Ids(ids) => {
+                Self::Ids(ids.iter().map(|id| EnvelopeId(id.0)).collect())
+            }
+            ErasureSelection::Account(account) => Self::Owner(account),
+            ErasureSelection::All => Self::All,
+        }
+    }
+}
+
+/// Replaces NUL characters, which PostgreSQL's text cannot hold.
+pub(crate) fn replace_nul(text: &str) -> String {
+    text.replace('\0', "\u{fffd}")
+}
+
+/// Row of the `envelopes` table; see [`StoredEnvelope`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct EnvelopeRow {
+    id: Bytea<[u8; 16]>,
+    index: u64,
+    at_ms: i64,
+    stored_ms: i64,
+    head: Bytea<[u8; EnvelopeSummary::BYTES]>,
+    owner: Option<String>,
+    conversation: Option<String>,
+    salt: Option<Bytea<[u8; 16]>>,
+    body: Option<Bytea<Vec<u8>>>,
+}
+
+impl From<StoredEnvelope> for EnvelopeRow {
+    fn from(envelope: StoredEnvelope) -> Self {
+        let StoredEnvelope { index, head, stored_ms, owner, conversation, salt, compressed } =
+            envelope;
+        Self {
+            id: Bytea(head.id.0),
+            index,
+            at_ms: head.at_ms,
+            stored_ms,
+            head: Bytea(head.to_bytes()),
+            owner,
+            conversation,
+            salt: salt.map(|it| Bytea(it.0)),
+            body: compressed.map(Bytea),
+        }
+    }
+}
+
+impl From<EnvelopeRow> for StoredEnvelope {
+    fn from(row: EnvelopeRow) -> Self {
+        Self {
+            index: row.index,
+            head: EnvelopeSummary::from_bytes(EnvelopeId(row.id.0), &row.head.0),
+            stored_ms: row.stored_ms,
+            owner: row.owner,
+            conversation: row.conversation,
+            salt: row.salt.map(|it| Salt(it.0)),
+            compressed: row.body.map(|it| it.0),
+        }
+    }
+}
+
+/// Row of the `tiles` table: up to 256 adjacent hashes of a Merkle tree.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TileRow {
+    pub(crate) level: u8,
+    pub(crate) index: u64,
+    pub(crate) hashes: Bytea<Vec<u8>>,
+}
+
+impl From<(Tile, Vec<Hash>)> for TileRow {
+    fn from((tile, hashes): (Tile, Vec<Hash>)) -> Self {
+        Self { level: tile.level, index: tile.index, hashes: Bytea(hashes.concat()) }
+    }
+}
+
+/// Row of the `signing_keys` table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SigningKeyRow {
+    /// Ed25519 public key.
+    pub public_key: PublicKey,
+    /// Whether the replica signs with this key now.
+    pub is_active: bool,
+    /// Signed record of the rotation that retired the key.
+    pub rotation: Option<Value>,
+}
+
+impl From<IdentityInfo> for SigningKeyRow {
+    fn from(IdentityInfo { public_key, is_active, rotation, .. }: IdentityInfo) -> Self {
+        Self { public_key, is_active, rotation: rotation.map(|it| it.to_json()) }
+    }
+}
+
+impl From<SigningKeyRow> for IdentityInfo {
+    fn from(SigningKeyRow { public_key, is_active, rotation }: SigningKeyRow) -> Self {
+        let rotation = rotation.and_then(|it| KeyRotation::from_json(&it).ok()).map(Arc::new);
+        Self { node_id: public_key.node_id(), public_key, label: None, is_active, rotation }
+    }
+}
+
+/// A replica that has ever joined the service.
+#[derive(Debug, Deserialize)]
+pub struct ReplicaRow {
+    /// Id of the replica's transparency log, in hex.
+    pub log: String,
+    /// Host name at the replica's latest start.
+    pub name: String,
+    /// Liveness of the replica.
+    pub state: ReplicaState,
+    /// Number of archived log entries.
+    pub log_size: u64,
+    /// Whether the replica's own disk may still hold erased answers.
+    pub has_pending_erasure: bool,
+    /// Current and earlier signing keys.
+    pub keys: Vec<SigningKeyRow>,
+}
+
+/// Retention limits to apply to the database.
+#[derive(Debug, Serialize)]
+pub struct PruneRequest<'a> {
+    /// Id of the requesting replica.
+    pub replica: &'a str,
+    /// The replica's clock, in Unix milliseconds.
+    pub now_ms: i64,
+    /// Retention of usage totals, in days.
+    pub usage_days: u32,
+    /// Maximum age of any replica's envelopes, in milliseconds.
+    pub age_ms_max: Option<i64>,
+    /// Time before which the replica has pruned its own envelopes, in Unix milliseconds.
+    pub pruned_until_ms: Option<i64>,
+}

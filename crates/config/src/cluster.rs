@@ -1,0 +1,23 @@
+//! The `[cluster]` configuration section: replicas that share a PostgreSQL database.
+
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use crate::RedactedString;
+
+/// Database that makes this node a replica of a service. Without a URL, the node stands alone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterConfig {
+    /// Connection URL, such as `postgres://USER:PASSWORD@HOST/DATABASE`; empty if there is none.
+    pub postgres_url: RedactedString,
+    /// File that contains the connection URL, instead of `postgres_url`.
+    #[serde(with = "super::empty_is_none")]
+    pub postgres_url_file: Option<PathBuf>,
+    /// PEM file with the certificate authority of the database server; `None` uses the system's roots.
+    #[serde(with = "super::empty_is_none")]
+    pub postgres_ca_file: Option<PathBuf>,
+    /// Whether a former replica may run alone, without a database URL.
+    pub detached: bool,
+}

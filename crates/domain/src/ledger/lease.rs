@@ -1,0 +1,226 @@
+//! Token budgets that replicas share through leases (the escrow method: O'Neil, 1986).
+//!
+//! A lease is an upper bound on one replica's spending for one account and day. The database keeps the sum of the leases
+//! within the budget, and a replica admits a request only while it is below its lease. So a budget is overrun by less than
+//! one reservation per replica, whichever replicas crash or are cut off.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde::{Deserialize, Serialize};
+
+use super::budget::request_interval_us;
+use super::{ApiKeyRegistry, utc_days_since_epoch};
+
+/// Time before midnight UTC from which the next day's budgets are leased too, in milliseconds.
+const PREFETCH_MS: i64 = 3_600_000;
+
+/// Time since the last sync after which requests stop waiting for a larger lease, in milliseconds.
+const OFFLINE_AFTER_MS: u64 = 5000;
+
+/// A replica's leases in tokens, by day and account.
+pub type Leases = BTreeMap<u32, BTreeMap<String, u64>>;
+
+/// A replica's report on one account and day.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct QuotaReport {
+    /// Day number; see [`utc_days_since_epoch`].
+    pub day: u32,
+    /// Usage ledger account.
+    pub account: String,
+    /// Tokens that the replica has spent on that day.
+    pub spent: u64,
+    /// Rate-limited requests that the replica has admitted since its last report.
+    pub requests: u64,
+    /// Requested lease in tokens, including `spent`; `None` keeps the current one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<u64>,
+}
+
+/// The database's totals for one account and day, as they concern one replica.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+pub struct QuotaUpdate {
+    /// Day number; see [`utc_days_since_epoch`].
+    pub day: u32,
+    /// Usage ledger account.
+    pub account: String,
+    /// The replica's lease, in tokens.
+    pub granted: u64,
+    /// Tokens that the other replicas have spent on that day.
+    pub spent_elsewhere: u64,
+    /// Rate-limited requests that the other replicas have admitted on that day.
+    pub requests_elsewhere: u64,
+    /// Tokens leased to unreachable replicas, which may or may not have spent them.
+    pub stranded: u64,
+}
+
+/// A replica's view of one account and day; see [`QuotaUpdate`] for the counters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Quota {
+    pub(super) granted: u64,
+    pub(super) spent_elsewhere: u64,
+    pub(super) stranded: u64,
+    requests_elsewhere: u64,
+    /// Own spending as last reported, in tokens.
+    reported: u64,
+    /// Whether the database has stated `granted` on the current connection.
+    is_confirmed: bool,
+}
+
+/// A replica's view of the budgets and rate limits that it shares with the others.
+#[derive(Debug, Default)]
+pub(super) struct SharedQuotas {
+    days: BTreeMap<u32, HashMap<String, Quota>>,
+    /// Number of live replicas at the last sync.
+    pub(super) replicas: u32,
+    synced_ms: i64,
+    /// Whether no sync has completed on the current connection.
+    is_reconnecting: bool,
+    /// Counter of changes to leases.
+    lease_version: u64,
+}
+
+impl SharedQuotas {
+    pub(super) fn get(&self, day: u32, account: &str) -> Quota {
+        self.days.get(&day).and_then(|it| it.get(account)).copied().unwrap_or_default()
+    }
+
+    pub(super) fn is_offline(&self, now_ms: i64) -> bool {
+        now_ms.abs_diff(self.synced_ms) > OFFLINE_AFTER_MS
+    }
+}
+
+impl Quota {
+    /// Returns the lease to request, if the current one is too small or too large. `committed` counts the replica's spent and
+    /// reserved tokens.
+    ///
+    /// The replicas together aim to hold half of the remaining budget, so that a busy one finds more. Idle replicas release
+    /// theirs as the budget runs out.
+    fn lease_to_request(
+        &self,
+        budget: u64,
+        committed: u64,
+        replicas: u32,
+        has_waiters: bool,
+    ) -> Option<u64> {
+        let remaining = budget.saturating_sub(self.spent_elsewhere + self.stranded + committed);
+        let slice = match has_waiters {
+            true => remaining.div_ceil(2),
+            false => remaining / (2 * u64::from(replicas.max(1))),
+        };
+        let unused = self.granted.saturating_sub(committed);
+        let is_adequate = self.is_confirmed && (slice.div_ceil(2)..=2 * slice).contains(&unused);
+        (!is_adequate).then_some(committed + slice)
+    }
+}
+
+impl ApiKeyRegistry {
+    /// Makes this the registry of a replica, whose API keys can spend only within `leases`.
+    #[must_use]
+    pub fn with_leases(mut self, leases: Leases) -> Self {
+        let quota = |(account, granted)| (account, Quota { granted, ..Quota::default() });
+        let days = leases.into_iter().map(|(day, all)| (day, all.into_iter().map(quota).collect()));
+        self.shared = Some(SharedQuotas { days: days.collect(), ..SharedQuotas::default() });
+        self
+    }
+
+    /// Returns the leases and their version, unless that is `known_version`.
+    pub fn leases_if_changed(&self, known_version: Option<u64>) -> Option<(u64, Leases)> {
+        let shared = self.shared.as_ref().filter(|it| Some(it.lease_version) != known_version)?;
+        let days = shared.days.iter().map(|(day, quotas)| {
+            let held = quotas.iter().filter(|(_, it)| it.granted > 0);
+            (*day, held.map(|(account, it)| (account.clone(), it.granted)).collect())
+        });
+        Some((shared.lease_version, days.collect()))
+    }
+
+    /// Makes the next [reports](Self::take_quota_reports) complete, because earlier ones may have been lost.
+    pub fn restart_quota_reports(&mut self) {
+        let Some(shared) = &mut self.shared else { return };
+        shared.is_reconnecting = true;
+        for quota in shared.days.values_mut().flat_map(HashMap::values_mut) {
+            (quota.reported, quota.is_confirmed) = (0, false);
+        }
+        // Reported at once, the requests of a whole outage would look like a burst.
+        self.today.values_mut().for_each(|it| it.unreported_requests = 0);
+    }
+
+    /// Returns the changes to report to the database. A lease that a report releases ends immediately;
+    /// `is_stopping` releases all of them.
+    pub fn take_quota_reports(&mut self, now_ms: i64, is_stopping: bool) -> Vec<QuotaReport> {
+        let today = self.roll_over_day(now_ms);
+        let mut reports = Vec::new();
+        let Some(shared) = &mut self.shared else { return reports };
+        shared.days.retain(|day, _| *day >= today);
+        if is_stopping {
+            shared.days.clear();
+            shared.lease_version += 1;
+        }
+        for day in today..=utc_days_since_epoch(now_ms + PREFETCH_MS) {
+            let quotas = shared.days.entry(day).or_default();
+            for (account, key) in &self.keys {
+                let quota = match quotas.get_mut(account) {
+                    Some(quota) => quota,
+                    None => quotas.entry(account.clone()).or_default(),
+                };
+                let mut idle = Default::default();
+                let own = self.today.get_mut(account).filter(|_| day == today).unwrap_or(&mut idle);
+                let (spent, committed) = (own.spent, own.spent + own.reserved);
+                let requests = std::mem::take(&mut own.unreported_requests);
+                let has_waiters = std::mem::take(&mut own.has_lease_waiters);
+                let lease = key.terms.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
+                    quota.lease_to_request(budget, committed, shared.replicas, has_waiters)
+                });
+                if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
+                    quota.granted = smaller;
+                    shared.lease_version += 1;
+                }
+                if lease.is_some() || requests > 0 || spent != quota.reported {
+                    quota.reported = spent;
+                    let account = account.clone();
+                    reports.push(QuotaReport { day, account, spent, requests, lease });
+                }
+            }
+        }
+        reports
+    }
+
+    /// Applies the database's response to the latest reports. `replicas` is the number of live replicas.
+    pub fn apply_quota_updates(&mut self, updates: Vec<QuotaUpdate>, replicas: u32, now_ms: i64) {
+        let Some(shared) = &mut self.shared else { return };
+        for update in updates {
+            let QuotaUpdate {
+                day,
+                account,
+                granted,
+                spent_elsewhere,
+                requests_elsewhere,
+                stranded,
+            } = update;
+            let before = shared.get(day, &account);
+            let requests = requests_elsewhere.saturating_sub(before.requests_elsewhere);
+            if requests > 0
+                && !shared.is_reconnecting
+                && let Some(limit) =
+                    self.keys.get(&account).and_then(|it| it.terms.requests_per_minute)
+            {
+                let cost_us = request_interval_us(limit).saturating_mul(requests.cast_signed());
+                let own = self.today.entry(account.clone()).or_default();
+                own.full_at_us = own.full_at_us.max(now_ms * 1000).saturating_add(cost_us);
+            }
+            shared.lease_version += u64::from(granted != before.granted);
+            let quota = Quota {
+                granted,
+                spent_elsewhere,
+                requests_elsewhere,
+                stranded,
+                is_confirmed: true,
+                ..before
+            };
+            shared.days.entry(day).or_default().insert(account, quota);
+        }
+        (shared.replicas, shared.synced_ms, shared.is_reconnecting) = (replicas, now_ms, false);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,165 @@
+//! Reads the envelope log in order, for a replica that copies it to the shared database.
+
+use std::collections::BTreeMap;
+
+use bizra_domain::replica::StoredEnvelope;
+use bizra_proof::answer::ConversationChainLink;
+use bizra_proof::envelope::{EnvelopeId, EnvelopeSummary};
+use bizra_proof::question::Salt;
+use bizra_proof::tlog::{Checkpoint, Hash, Tile};
+use redb::{ReadTransaction, ReadableTable};
+use serde::Deserialize;
+
+use super::{
+    ENVELOPES, HEADS, OWNERS, SALTS, TIME_BYTES, TIMES, appended_envelope_count,
+    decode_envelope_row_json, envelope_row_timestamp_ms,
+};
+use crate::{Store, StoreError, missing_table_as_none, tree};
+
+/// Maximum entries per segment.
+const SEGMENT_ENTRIES_MAX: u64 = 2048;
+
+/// Compressed bytes after which a segment ends.
+const SEGMENT_BYTES_MAX: usize = 2 << 20;
+
+/// Maximum entries whose metadata a [`LogExportCache`] holds: about 25 MB.
+const CACHED_MAX: u64 = 1 << 17;
+
+/// Consecutive entries of the envelope log.
+#[derive(Debug)]
+pub struct LogSegment {
+    /// The entries, oldest first.
+    pub envelopes: Vec<StoredEnvelope>,
+    /// Merkle tiles that these entries have changed.
+    pub tiles: Vec<(Tile, Vec<Hash>)>,
+    /// Checkpoint of the log up to the end of the segment.
+    pub checkpoint: Checkpoint,
+    /// Whether the segment reaches the end of the log.
+    pub is_last: bool,
+}
+
+/// Metadata of the next entries to export, by index. No table has this order, so a backlog would otherwise be scanned
+/// again for each segment.
+#[derive(Debug, Default)]
+pub struct LogExportCache {
+    heads: BTreeMap<u64, EnvelopeSummary>,
+    indexes: std::ops::Range<u64>,
+}
+
+impl LogExportCache {
+    fn load(read: &ReadTransaction, indexes: std::ops::Range<u64>) -> Result<Self, redb::Error> {
+        let (table, mut heads) = (read.open_table(HEADS)?, BTreeMap::new());
+        // Timestamps are almost in log order, so the scan usually ends after the new entries.
+        for row in read.open_table(TIMES)?.iter()?.rev() {
+            let id = *row?.0.value().1;
+            if let Some(found) = table.get(&id)?.filter(|it| indexes.contains(&it.value().0)) {
+                let (index, head) = found.value();
+                heads.insert(index, EnvelopeSummary::from_bytes(EnvelopeId(id), head));
+            }
+            if heads.len() as u64 == indexes.end - indexes.start {
+                break;
+            }
+        }
+        Ok(Self { heads, indexes })
+    }
+}
+
+impl Store {
+    /// Reads up to 2,048 log entries, or about 2 MiB, from index `start`. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// As [`Store::list_envelopes`].
+    pub fn export_log_segment(
+        &self,
+        start: u64,
+        cache: &mut LogExportCache,
+    ) -> Result<LogSegment, StoreError> {
+        self.read_after_wal_applied(|read| {
+            let (size, mut envelopes) = (appended_envelope_count(read)?, Vec::new());
+            let mut end = size;
+            if start < size {
+                if !cache.indexes.contains(&start) {
+                    *cache = LogExportCache::load(read, start..size.min(start + CACHED_MAX))?;
+                }
+                end = cache.indexes.end.min(start + SEGMENT_ENTRIES_MAX);
+                let (rows, mut bytes) = (read.open_table(ENVELOPES)?, 0);
+                // Stores of earlier formats lack these two until their next write.
+                let owners = missing_table_as_none(read.open_table(OWNERS))?;
+                let salts = missing_table_as_none(read.open_table(SALTS))?;
+                for (&index, &head) in cache.heads.range(start..end) {
+                    if bytes >= SEGMENT_BYTES_MAX {
+                        end = index;
+                        break;
+                    }
+                    let row = rows.get(index)?.map(|it| it.value().to_vec());
+                    let owner = owners.as_ref().map(|it| it.get(index)).transpose()?.flatten();
+                    let salt = salts.as_ref().map(|it| it.get(index)).transpose()?.flatten();
+                    bytes += row.as_ref().map_or(0, Vec::len);
+                    envelopes.push(StoredEnvelope {
+                        index,
+                        head,
+                        stored_ms: row.as_deref().map_or(head.at_ms, envelope_row_timestamp_ms),
+                        // Only an answer has an owner. Any other payload is chosen by the caller.
+                        conversation: owner.as_ref().and(row.as_deref()).and_then(conversation_id),
+                        owner: owner.map(|it| it.value().to_owned()),
+                        salt: salt.map(|it| Salt(*it.value())),
+                        compressed: row.filter(|it| it.len() > TIME_BYTES),
+                    });
+                }
+            }
+            let (tiles, checkpoint) =
+                (tree::changed_tiles(read, start, end)?, tree::checkpoint_at(read, end)?);
+            Ok(LogSegment { envelopes, tiles, checkpoint, is_last: end == size })
+        })
+    }
+
+    /// Returns the id of the envelope with the earliest timestamp. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn oldest_envelope_id(&self) -> Result<Option<EnvelopeId>, StoreError> {
+        self.read(|read| {
+            let Some(times) = missing_table_as_none(read.open_table(TIMES))? else {
+                return Ok(None);
+            };
+            Ok(times.first()?.map(|(key, _)| EnvelopeId(*key.value().1)))
+        })
+    }
+
+    /// Whether free pages of the database file may still hold erased or pruned envelopes. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn may_hold_erased_data(&self) -> Result<bool, StoreError> {
+        self.read(super::free_pages_may_hold_erased_data)
+    }
+
+    /// Returns the time before which envelopes have been pruned, in Unix milliseconds; `None` if none has been. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn pruned_until_ms(&self) -> Result<Option<i64>, StoreError> {
+        self.read(|read| {
+            let Some(rows) = missing_table_as_none(read.open_table(ENVELOPES))? else {
+                return Ok(None);
+            };
+            let oldest = rows.first()?.filter(|(index, _)| index.value() > 0);
+            Ok(oldest.map(|(_, row)| envelope_row_timestamp_ms(row.value())))
+        })
+    }
+}
+
+fn conversation_id(row: &[u8]) -> Option<String> {
+    #[derive(Deserialize)]
+    struct EnvelopeWithLink {
+        payload: PayloadWithLink,
+    }
+    #[derive(Deserialize)]
+    struct PayloadWithLink {
+        conversation: Option<ConversationChainLink>,
+    }
+    let envelope: EnvelopeWithLink =
+        serde_json::from_slice(&decode_envelope_row_json(row).ok()??).ok()?;
+    Some(envelope.payload.conversation?.id)
+}

@@ -1,0 +1,345 @@
+//! Actor that makes a node one replica of a service, through a shared PostgreSQL database (ADR 0029).
+//!
+//! It has three connections, so that neither a backlog of envelopes nor a large report delays a revocation: `sync`
+//! exchanges keys and leases, `upload` copies usage and envelopes, and `archive` serves reads. Answers use none of them.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use bizra_cluster::protocol::{ApiKeyRow, OwnerToken};
+use bizra_cluster::{ConnectionSettings, DatabaseError};
+use bizra_store::{Store, StoreError, token_file};
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Notify};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+use crate::actor::{Actor, ActorError, ActorMessageContext};
+use crate::messages::accounts::ClientAccounts;
+use crate::messages::addr::Addr;
+use crate::messages::cluster::{ClusterError, ClusterMsg};
+use crate::messages::gossip::GossipMsg;
+use crate::messages::identity::IdentityMsg;
+
+mod archive;
+mod sync;
+mod upload;
+
+use archive::ArchiveReader;
+use sync::{SyncPhase, SyncSession};
+use upload::{LOG_DIVERGED, UploadSession};
+
+/// Actor name in the supervision tree.
+pub const NAME: &str = "cluster";
+
+/// Interval of syncs and of uploads, unless a notification requests one sooner.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Minimum pause between two syncs or uploads, which bounds the load that notifications can cause.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// Longest wait for the database when the actor starts.
+const FIRST_SYNC_WAIT: Duration = Duration::from_secs(6);
+
+/// Longest wait for the uploads at shutdown, which comes on top of `supervisor.stop_seconds`.
+pub const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(5);
+
+/// Function that makes the HTTP server accept this owner's token instead of the previous one.
+pub type SetTokenFn = dyn Fn(&str) + Send + Sync;
+
+/// Actor that owns a replica's connections to the shared database.
+#[derive(Clone)]
+pub struct ClusterActor {
+    /// Address and credentials of the database.
+    pub settings: ConnectionSettings,
+    /// Id of this replica: that of its transparency log, in hex.
+    pub replica: String,
+    /// This replica's own store, which also mirrors the keys and leases for restarts during an outage.
+    pub store: Arc<Store>,
+    /// Data directory, which holds the token file.
+    pub data_dir: PathBuf,
+    /// API keys and budgets that requests are checked against.
+    pub accounts: ClientAccounts,
+    /// Receiver of the service's token.
+    pub set_token: Arc<SetTokenFn>,
+    /// Identity actor, which signs the uploaded checkpoints.
+    pub identity: Addr<IdentityMsg>,
+    /// Gossip actor, whose evidence against federation members holds answers that an erasure must reach.
+    pub gossip: Addr<GossipMsg>,
+    /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
+    pub envelope_age_ms_max: Option<i64>,
+}
+
+impl ClusterActor {
+    /// Joins the service, unless this node has joined one before: imports its API keys, and adopts the service's keys and token.
+    ///
+    /// # Errors
+    /// If the database is unreachable, or one of the node's keys has the name of a different key of the service.
+    pub async fn join_if_new(&self) -> Result<(), ClusterError> {
+        if self.store.run_blocking(Store::service_membership).await?.is_none() {
+            SyncSession::open(self).await?.sync(self, SyncPhase::Running).await?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for ClusterActor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterActor").field("replica", &self.replica).finish_non_exhaustive()
+    }
+}
+
+/// State of one incarnation of the cluster actor.
+#[derive(Debug)]
+pub struct ClusterState {
+    service: Arc<ClusterService>,
+    loops: JoinSet<()>,
+}
+
+/// Connections of one incarnation, shared with its tasks. A session is taken out while in use, so that it is dropped
+/// after an error or a cancellation, and the next one starts from the database's state.
+#[derive(Debug)]
+struct ClusterService {
+    actor: ClusterActor,
+    sync: Mutex<Option<SyncSession>>,
+    upload: Mutex<Option<UploadSession>>,
+    archive: ArchiveReader,
+    upload_wanted: Arc<Notify>,
+    sync_error: ArcSwapOption<ClusterError>,
+    upload_error: ArcSwapOption<ClusterError>,
+}
+
+impl Actor for ClusterActor {
+    type Msg = ClusterMsg;
+    type State = ClusterState;
+    /// Critical, because a replica without this actor would miss revocations. A database outage does not fail it.
+    const IS_CRITICAL: bool = true;
+    /// Mailbox size: above the default `http.requests_max`, so that waiting reads leave room for a revocation.
+    const MAILBOX_CAPACITY: usize = 512;
+
+    async fn start(&self) -> Result<ClusterState, ActorError> {
+        let service = Arc::new(ClusterService {
+            actor: self.clone(),
+            sync: Mutex::default(),
+            upload: Mutex::default(),
+            archive: ArchiveReader::new(self.settings.clone()),
+            upload_wanted: Arc::default(),
+            sync_error: ArcSwapOption::empty(),
+            upload_error: ArcSwapOption::empty(),
+        });
+        // Keys may have been revoked while the node was down. During an outage, it goes on with those that it has.
+        let first_round = async {
+            service.sync(SyncPhase::Running).await?;
+            UploadSession::open(self, Arc::clone(&service.upload_wanted)).await
+        };
+        match timeout(FIRST_SYNC_WAIT, Box::pin(first_round)).await {
+            Ok(Ok(session)) => *service.upload.lock().await = Some(session),
+            Ok(Err(error)) if error.0 == LOG_DIVERGED => return Err(LOG_DIVERGED.into()),
+            Ok(Err(_)) | Err(_) => {}
+        }
+        let mut loops = JoinSet::new();
+        loops.spawn(Arc::clone(&service).sync_periodically());
+        loops.spawn(Arc::clone(&service).upload_periodically());
+        Ok(ClusterState { service, loops })
+    }
+
+    async fn handle(
+        &self,
+        message: ClusterMsg,
+        context: ActorMessageContext,
+        state: &mut ClusterState,
+    ) -> Result<(), ActorError> {
+        let service = Arc::clone(&state.service);
+        match message {
+            ClusterMsg::Status { reply } => reply
+                .send(last_outcome(&service.sync_error).and(last_outcome(&service.upload_error))),
+            ClusterMsg::Sync { reply } => context.spawn_reply(reply, async move {
+                last_outcome(&service.sync_error)?;
+                service.sync(SyncPhase::Running).await
+            }),
+            ClusterMsg::PutKey { key, is_revoked, reply } => {
+                context.spawn_reply(reply, async move {
+                    let row = ApiKeyRow::new(&key, is_revoked);
+                    let outcome = service.sync_session().await?.connection.put_key(&row).await?;
+                    service.sync(SyncPhase::Running).await.map(|()| outcome)
+                })
+            }
+            ClusterMsg::RotateToken { reply } => context.spawn_reply(reply, async move {
+                let token =
+                    OwnerToken(token_file::generate().map_err(ClusterError::new)?.to_string());
+                service.sync_session().await?.connection.put_token(&token).await?;
+                service.sync(SyncPhase::Running).await
+            }),
+            ClusterMsg::Usage { days, account, reply } => context.spawn_reply(reply, async move {
+                Ok(service
+                    .archive()?
+                    .after_uploads()
+                    .await?
+                    .usage_between(days, account.as_deref())
+                    .await?)
+            }),
+            ClusterMsg::Replicas { reply } => {
+                context.spawn_reply(reply, async move { service.archive()?.replicas().await })
+            }
+            ClusterMsg::Find { id, reply } => {
+                context.spawn_reply(reply, async move { service.archive()?.find(id).await })
+            }
+            ClusterMsg::Prove { id, reply } => context.spawn_reply(reply, async move {
+                Ok(service.archive()?.connection().await?.find_proof(id).await?)
+            }),
+            ClusterMsg::Turns { conversation, count, reply } => {
+                context.spawn_reply(reply, async move {
+                    Ok(service
+                        .archive()?
+                        .after_uploads()
+                        .await?
+                        .list_turns(&conversation, count)
+                        .await?)
+                })
+            }
+            ClusterMsg::Log { page, reply } => context.spawn_reply(reply, async move {
+                Ok(service.archive()?.after_uploads().await?.list_envelopes(&page).await?)
+            }),
+            ClusterMsg::Search { search, reply } => {
+                context.spawn_reply(reply, async move { service.archive()?.search(search).await })
+            }
+            ClusterMsg::Erase { erasure, reply } => {
+                context.spawn_reply(reply, async move { service.archive()?.erase(erasure).await })
+            }
+        }
+        Ok(())
+    }
+
+    async fn check_health(&self, state: &mut ClusterState) -> Result<(), ActorError> {
+        if last_outcome(&state.service.upload_error).is_err_and(|it| it.0 == LOG_DIVERGED) {
+            return Err(LOG_DIVERGED.into());
+        }
+        // The loops end only by a panic.
+        Ok(state.loops.try_join_next().unwrap_or(Ok(()))?)
+    }
+
+    async fn stop(&self, state: &mut ClusterState, is_supervisor_requested: bool) {
+        state.loops.shutdown().await;
+        if !is_supervisor_requested {
+            return;
+        }
+        let service = &state.service;
+        let uploading = async {
+            // Charges for interrupted answers are queued without waiting. A failed store has already reported itself.
+            let _ = self.store.flush().await;
+            while !service.upload().await? {}
+            Ok(())
+        };
+        let uploaded =
+            timeout(LAST_UPLOAD_WAIT, uploading).await.map_err(ClusterError::new).flatten();
+        let released =
+            service.sync(SyncPhase::Stopping { has_uploaded_all: uploaded.is_ok() }).await;
+        if let Err(error) = uploaded.and(released) {
+            warn!(%error, "keep this replica's data directory: its latest usage and envelopes are uploaded at its next start");
+        }
+    }
+}
+
+impl ClusterService {
+    /// Returns the archive reader. Fails at once during an outage, instead of after a timeout.
+    fn archive(&self) -> Result<&ArchiveReader, ClusterError> {
+        last_outcome(&self.sync_error).map(|()| &self.archive)
+    }
+
+    async fn sync_session(&self) -> Result<MappedMutexGuard<'_, SyncSession>, ClusterError> {
+        last_outcome(&self.sync_error)?;
+        MutexGuard::try_map(self.sync.lock().await, Option::as_mut)
+            .map_err(|_| ClusterError::new("the connection was lost"))
+    }
+
+    async fn sync(&self, phase: SyncPhase) -> Result<(), ClusterError> {
+        let mut slot = self.sync.lock().await;
+        let syncing = async {
+            let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
+                Some(session) => session,
+                None => SyncSession::open(&self.actor).await?,
+            };
+            session.sync(&self.actor, phase).await?;
+            *slot = Some(session);
+            Ok(())
+        };
+        let outcome = Box::pin(syncing).await;
+        // Also after a failure, which may end the wait for a lease.
+        self.actor.accounts.wake_budget_waiters();
+        record_outcome(&self.sync_error, "keys and budgets", outcome)
+    }
+
+    /// Uploads one batch, and returns whether nothing is left.
+    async fn upload(&self) -> Result<bool, ClusterError> {
+        let mut slot = self.upload.lock().await;
+        let uploading = async {
+            let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
+                Some(session) => session,
+                None => UploadSession::open(&self.actor, Arc::clone(&self.upload_wanted)).await?,
+            };
+            let is_complete = session.upload(&self.actor).await?;
+            *slot = Some(session);
+            Ok(is_complete)
+        };
+        record_outcome(&self.upload_error, "usage and envelopes", Box::pin(uploading).await)
+    }
+
+    async fn sync_periodically(self: Arc<Self>) {
+        loop {
+            match self.sync(SyncPhase::Running).await {
+                Ok(()) => wait_for_next_round(self.actor.accounts.sync_wanted()).await,
+                Err(_) => sleep(INTERVAL).await,
+            }
+        }
+    }
+
+    async fn upload_periodically(self: Arc<Self>) {
+        loop {
+            match self.upload().await {
+                Ok(false) => {}
+                Ok(true) => wait_for_next_round(&self.upload_wanted).await,
+                Err(_) => sleep(INTERVAL).await,
+            }
+        }
+    }
+}
+
+async fn wait_for_next_round(wanted: &Notify) {
+    sleep(PAUSE_MIN).await;
+    let _ = timeout(INTERVAL - PAUSE_MIN, wanted.notified()).await;
+}
+
+fn last_outcome(error: &ArcSwapOption<ClusterError>) -> Result<(), ClusterError> {
+    error.load().as_deref().cloned().map_or(Ok(()), Err)
+}
+
+/// Stores the error of `outcome` for the health check, and logs it unless it is the same as the last.
+fn record_outcome<T>(
+    slot: &ArcSwapOption<ClusterError>,
+    data: &str,
+    outcome: Result<T, ClusterError>,
+) -> Result<T, ClusterError> {
+    let error = outcome.as_ref().err();
+    if slot.swap(error.cloned().map(Arc::new)).as_deref() != error {
+        match error {
+            Some(error) => warn!(data, "{error}"),
+            None => info!(data, "syncing with PostgreSQL again"),
+        }
+    }
+    outcome
+}
+
+impl From<DatabaseError> for ClusterError {
+    fn from(error: DatabaseError) -> Self {
+        Self::new(error)
+    }
+}
+
+impl From<StoreError> for ClusterError {
+    fn from(error: StoreError) -> Self {
+        Self::new(error)
+    }
+}

@@ -1,0 +1,209 @@
+//! Exchanges API keys, the owner's token and budget leases with the database.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_cluster::protocol::{
+    ApiKeyRow, Bytea, OwnerToken, RegisterRequest, SyncCursor, SyncRequest,
+};
+use bizra_cluster::{DatabaseConnection, NotificationChannel};
+use bizra_domain::ledger::{StoredApiKey, utc_days_since_epoch};
+use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
+use bizra_os::{clock, machine};
+use bizra_proof::digest::Digest;
+use bizra_store::{
+    KeyValueTable, KeyValueWriteBatch, ServiceMembership, Store, StoreError, token_file,
+};
+use futures_util::future::try_join_all;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+use super::ClusterActor;
+use crate::actor::run_blocking;
+use crate::messages::cluster::ClusterError;
+
+/// Longest wait for a write to the local store, which stays queued afterwards. A slow disk must not delay revocations.
+const LOCAL_WRITE_WAIT: Duration = Duration::from_millis(400);
+
+/// Point in a replica's life at which it syncs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SyncPhase {
+    Running,
+    Stopping { has_uploaded_all: bool },
+}
+
+/// A registered connection, with what has been exchanged on it.
+#[derive(Debug)]
+pub(super) struct SyncSession {
+    pub(super) connection: DatabaseConnection,
+    epoch: u64,
+    cursor: SyncCursor,
+    /// Content of the token file; `None` if it is missing or unreadable.
+    token: Option<OwnerToken>,
+    /// Version of the leases that is on disk.
+    saved_lease_version: Option<u64>,
+    /// Whether the keys or the token could not be written to the data directory.
+    is_local_copy_stale: bool,
+}
+
+impl SyncSession {
+    pub(super) async fn open(actor: &ClusterActor) -> Result<Self, ClusterError> {
+        let wake = Arc::clone(actor.accounts.sync_wanted());
+        let connection = actor.settings.listen(NotificationChannel::Sync, wake).await?;
+        let membership = actor.store.run_blocking(Store::service_membership).await?;
+        let dir = actor.data_dir.clone();
+        let token = run_blocking(move || token_file::read(&dir).ok()).await;
+        let offered =
+            token.clone().map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
+        let keys: Vec<_> = actor.accounts.budgets().keys().cloned().collect();
+        let row = |mut key: StoredApiKey| {
+            // If the database lacks a replica's key, it was replaced or restored, and the key may have been revoked since.
+            key.is_suspended |= membership.is_some() && key.terms.member.is_none();
+            ApiKeyRow::new(&key, false)
+        };
+        let first_envelope = match membership {
+            Some(_) => None,
+            None => {
+                actor.store.run_blocking(Store::oldest_envelope_id).await?.map(|id| Bytea(id.0))
+            }
+        };
+        let request = RegisterRequest {
+            first_envelope,
+            replica: &actor.replica,
+            name: machine::hostname(),
+            service: membership.as_ref().map(|it| it.service.as_str()),
+            owner_token: OwnerToken(offered.to_string()),
+            keys: keys.into_iter().map(row).collect(),
+        };
+        let response = connection.register(&request).await?;
+        if request.service != Some(response.service.as_str()) {
+            info!(
+                service = response.service,
+                replica = actor.replica,
+                "joined the service as a replica"
+            );
+            let (service, replica) = (response.service, actor.replica.clone());
+            let membership =
+                ServiceMembership { service, replica, last_erasure: response.last_erasure };
+            actor.store.save_service_membership(&membership).await?;
+        }
+        actor.accounts.budgets().restart_quota_reports();
+        Ok(Self {
+            connection,
+            epoch: response.epoch,
+            cursor: SyncCursor::default(),
+            token: token.map(|it| OwnerToken(it.to_string())),
+            saved_lease_version: None,
+            is_local_copy_stale: false,
+        })
+    }
+
+    pub(super) async fn sync(
+        &mut self,
+        actor: &ClusterActor,
+        phase: SyncPhase,
+    ) -> Result<(), ClusterError> {
+        if self.is_local_copy_stale && actor.store.current_write_error().is_none() {
+            (self.cursor.revision, self.token, self.is_local_copy_stale) = (0, None, false);
+        }
+        let (now_ms, is_stopping) = (clock::now_ms(), phase != SyncPhase::Running);
+        let reports = actor.accounts.budgets().take_quota_reports(now_ms, is_stopping);
+        let may_release = self.save_leases(actor).await;
+        let request = SyncRequest {
+            replica: &actor.replica,
+            epoch: self.epoch,
+            cursor: &self.cursor,
+            day: utc_days_since_epoch(now_ms),
+            reports,
+            may_release,
+            is_urgent: actor.accounts.take_urgent_lease_request(),
+            is_stopped: phase == SyncPhase::Stopping { has_uploaded_all: true },
+            is_stopping,
+        };
+        let response = self.connection.sync(&request).await?;
+        let has_all_keys = std::mem::replace(&mut self.cursor, response.cursor).revision == 0;
+        let replicas = u32::try_from(self.cursor.live.len()).unwrap_or(u32::MAX);
+        actor.accounts.budgets().apply_quota_updates(response.updates, replicas, clock::now_ms());
+        // Both take effect in memory before they write, so that a failing disk keeps no credential valid.
+        let (token, keys) = tokio::join!(
+            self.apply_token(actor, response.owner_token),
+            apply_keys(actor, response.keys.into_iter().collect(), has_all_keys)
+        );
+        if let Err(ClusterError(error)) = token.and(keys.map_err(Into::into)) {
+            warn!(
+                error,
+                "failed to save the shared API keys or token in the data directory; will retry"
+            );
+            self.is_local_copy_stale = true;
+        }
+        Ok(())
+    }
+
+    /// Writes the leases to the local store if they have changed, and returns whether they are on disk.
+    async fn save_leases(&mut self, actor: &ClusterActor) -> bool {
+        let changed = actor.accounts.budgets().leases_if_changed(self.saved_lease_version);
+        let Some((version, leases)) = changed else { return true };
+        let is_saved = actor.store.current_write_error().is_none()
+            && timeout(LOCAL_WRITE_WAIT, actor.store.save_leases(&leases)).await == Ok(Ok(()));
+        self.saved_lease_version = is_saved.then_some(version);
+        is_saved
+    }
+
+    async fn apply_token(
+        &mut self,
+        actor: &ClusterActor,
+        token: OwnerToken,
+    ) -> Result<(), ClusterError> {
+        if self.token.as_ref() == Some(&token) {
+            return Ok(());
+        }
+        (actor.set_token)(&token.0);
+        actor.accounts.notify_revocation();
+        self.token = Some(token.clone());
+        let dir = actor.data_dir.clone();
+        run_blocking(move || token_file::write(&dir, &token.0)).await.map_err(ClusterError::new)
+    }
+}
+
+/// Applies changed API keys (`None` if revoked) and mirrors them in the local store. If `has_all_keys`, every other key is
+/// revoked too.
+async fn apply_keys(
+    actor: &ClusterActor,
+    changes: HashMap<Digest, Option<StoredApiKey>>,
+    has_all_keys: bool,
+) -> Result<(), StoreError> {
+    if changes.is_empty() && !has_all_keys {
+        return Ok(());
+    }
+    let (ClusterActor { accounts, store, .. }, mut batch) = (actor, KeyValueWriteBatch::default());
+    let is_revoked =
+        |key: &&StoredApiKey| changes.get(&key.digest).map_or(has_all_keys, Option::is_none);
+    let mut revoked: Vec<_> = accounts.budgets().keys().filter(is_revoked).cloned().collect();
+    revoked.iter().for_each(|key| accounts.remove_key(key));
+    for key in changes.values().flatten() {
+        batch.put(KeyValueTable::Keys, &key.name, key);
+        accounts.budgets().insert(key.clone());
+        // The key may need a lease.
+        accounts.sync_wanted().notify_one();
+    }
+    if has_all_keys {
+        // An earlier attempt may have removed a key only from memory.
+        let stored =
+            store.run_blocking(|store| store.rows_with_prefix(KeyValueTable::Keys, "")).await?;
+        revoked = stored.iter().filter(is_revoked).cloned().collect();
+    }
+    for key in &revoked {
+        store.persist_api_key_revocation(key).await?;
+    }
+    // A later key of the same name may belong to another person.
+    let forgetting = revoked.iter().filter(|key| key.terms.member.is_none()).map(|key| {
+        store.forget_preferences(
+            PreferenceSubjectId::of_key(Some(&key.name)),
+            PreferencesToDelete::All,
+        )
+    });
+    let writing =
+        async { tokio::try_join!(store.write_rows(batch), try_join_all(forgetting)).map(drop) };
+    timeout(LOCAL_WRITE_WAIT, writing).await.unwrap_or(Ok(()))
+}

@@ -1,0 +1,212 @@
+//! Copies this replica's usage and envelopes from its store to the database, and applies erasures to the store.
+//!
+//! The store is the queue: the database says how far it has got, so an outage or a crash loses and repeats nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bizra_cluster::protocol::{
+    LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow, UploadRequest,
+};
+use bizra_cluster::{DatabaseConnection, NotificationChannel};
+use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
+use bizra_os::clock;
+use bizra_proof::identity::SignaturePurpose;
+use bizra_proof::tlog::Checkpoint;
+use bizra_store::{LogExportCache, LogSegment, ServiceMembership, Store, UsageExportCache};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::ClusterActor;
+use crate::messages::addr::Deadline;
+use crate::messages::cluster::ClusterError;
+
+/// Timeout of calls to other actors.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which retention limits are applied to the database.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Days of usage history per upload, for a node that joins with old data.
+const USAGE_DAYS_MAX: u32 = 7;
+
+/// Reason for which a replica exits: it could spend a lease twice, and would sign checkpoints that contradict each other.
+pub(super) const LOG_DIVERGED: &str = "PostgreSQL has envelopes of this replica that its data directory lacks, so the volume was \
+    cloned or rolled back; start the replica with an empty data directory, or from `bizra restore`";
+
+/// A connection, with the position that the uploads on it have reached.
+#[derive(Debug)]
+pub(super) struct UploadSession {
+    pub(super) connection: DatabaseConnection,
+    membership: ServiceMembership,
+    log_size: u64,
+    /// Latest checkpoint that the database has acknowledged.
+    checkpoint: Option<String>,
+    usage_day: u32,
+    signing_keys: Vec<SigningKeyRow>,
+    caches: (LogExportCache, UsageExportCache),
+    prune_at: Instant,
+}
+
+impl UploadSession {
+    pub(super) async fn open(
+        actor: &ClusterActor,
+        wake: Arc<Notify>,
+    ) -> Result<Self, ClusterError> {
+        let connection = actor.settings.listen(NotificationChannel::Upload, wake).await?;
+        let membership = actor.store.run_blocking(Store::service_membership).await?;
+        let membership =
+            membership.ok_or_else(|| ClusterError::new("this replica has not joined yet"))?;
+        let archived = connection.upload(empty_request(&membership)).await?;
+        if let Some(checkpoint) = archived.checkpoint.as_deref().and_then(Checkpoint::from_note)
+            && actor.store.run_blocking(move |store| store.checkpoint_at(checkpoint.size)).await?
+                != checkpoint
+        {
+            return Err(ClusterError::new(LOG_DIVERGED));
+        }
+        let inherited = actor.store.run_blocking(Store::inherited_usage).await?;
+        if !inherited.is_empty() {
+            for (original, usage) in inherited {
+                connection
+                    .upload(UploadRequest {
+                        usage,
+                        usage_replica: Some(original),
+                        ..empty_request(&membership)
+                    })
+                    .await?;
+            }
+            actor.store.delete_inherited_usage().await?;
+        }
+        Ok(Self {
+            connection,
+            membership,
+            log_size: archived.size,
+            checkpoint: archived.checkpoint,
+            usage_day: archived.usage_day,
+            signing_keys: Vec::new(),
+            caches: Default::default(),
+            prune_at: Instant::now(),
+        })
+    }
+
+    /// Uploads one batch, and returns whether nothing is left.
+    pub(super) async fn upload(&mut self, actor: &ClusterActor) -> Result<bool, ClusterError> {
+        let (start, today) = (self.log_size, utc_days_since_epoch(clock::now_ms()));
+        // A request is charged to the day on which it began, so the previous day can still change.
+        let first_day =
+            self.usage_day.clamp(today.saturating_sub(RETENTION_DAYS), today).saturating_sub(1);
+        let mut caches = std::mem::take(&mut self.caches);
+        let read = move |store: &Store| {
+            let segment = store.export_log_segment(start, &mut caches.0)?;
+            let mut last_day = first_day;
+            loop {
+                let days = last_day..=today.min(last_day + USAGE_DAYS_MAX);
+                last_day = *days.end();
+                let usage = store.export_changed_usage(days, &mut caches.1)?;
+                if !usage.is_empty() || last_day == today {
+                    return Ok((segment, usage, last_day, caches));
+                }
+            }
+        };
+        let (segment, usage);
+        (segment, usage, self.usage_day, self.caches) = actor.store.run_blocking(read).await?;
+        let is_complete = segment.is_last && self.usage_day == today;
+        let segment = self.sign_segment(actor, segment).await?;
+        let sent = segment.as_ref().map(|it| it.checkpoint.clone());
+        let is_compacted = !actor.store.run_blocking(Store::may_hold_erased_data).await?;
+        let usage_day = Some(self.usage_day);
+        let request = UploadRequest {
+            usage,
+            usage_day,
+            segment,
+            is_complete,
+            is_compacted,
+            ..empty_request(&self.membership)
+        };
+        let response = self.connection.upload(request).await?;
+        if ![&sent, &self.checkpoint].contains(&&response.checkpoint) {
+            // The next session finds out whether that was a delayed statement or a clone.
+            return Err(ClusterError::new(
+                "another connection has uploaded envelopes for this replica",
+            ));
+        }
+        (self.log_size, self.checkpoint) = (response.size, response.checkpoint);
+        if let Some(erasure) = response.erasure {
+            // The database has ignored the segment, and with it the keys.
+            self.signing_keys.clear();
+            return self.apply_erasure(actor, erasure).await.map(|()| false);
+        }
+        if Instant::now() >= self.prune_at {
+            self.prune_at = Instant::now() + PRUNE_INTERVAL;
+            let request = PruneRequest {
+                replica: &actor.replica,
+                now_ms: clock::now_ms(),
+                usage_days: RETENTION_DAYS,
+                age_ms_max: actor.envelope_age_ms_max,
+                pruned_until_ms: actor.store.run_blocking(Store::pruned_until_ms).await?,
+            };
+            self.connection.prune(&request).await?;
+        }
+        Ok(is_complete)
+    }
+
+    /// Signs the segment's checkpoint. Returns `None` if neither the log nor the signing keys have changed.
+    async fn sign_segment(
+        &mut self,
+        actor: &ClusterActor,
+        LogSegment { envelopes, tiles, checkpoint, .. }: LogSegment,
+    ) -> Result<Option<LogSegmentUpload>, ClusterError> {
+        let deadline = Deadline::after(CALL_TIMEOUT);
+        let keys: Vec<SigningKeyRow> =
+            actor.identity.list(deadline).await?.into_iter().map(Into::into).collect();
+        if checkpoint.size == self.log_size && keys == self.signing_keys {
+            return Ok(None);
+        }
+        self.signing_keys.clone_from(&keys);
+        let signing = actor.identity.sign(
+            deadline,
+            SignaturePurpose::Log,
+            vec![checkpoint.signing_bytes().into()],
+        );
+        let signature = signing.await?.map_err(ClusterError::new)?.pop();
+        let signature = signature
+            .ok_or_else(|| ClusterError::new("the identity actor returned no signature"))?;
+        Ok(Some(LogSegmentUpload {
+            start: self.log_size,
+            end: checkpoint.size,
+            checkpoint: checkpoint.attach_signature(&signature).note,
+            envelopes: envelopes.into_iter().map(Into::into).collect(),
+            tiles: tiles.into_iter().map(Into::into).collect(),
+            keys,
+        }))
+    }
+
+    async fn apply_erasure(
+        &mut self,
+        actor: &ClusterActor,
+        erasure: PendingErasure,
+    ) -> Result<(), ClusterError> {
+        // A replica that was cut off keeps the answers that it gave after the erasure was requested.
+        let until_ms = clock::now_ms() - erasure.age_ms;
+        actor
+            .gossip
+            .forget_evidence(Deadline::after(CALL_TIMEOUT))
+            .await?
+            .map_err(ClusterError::new)?;
+        actor.store.erase_envelopes(erasure.selection.into(), until_ms).await?;
+        self.membership.last_erasure = erasure.id;
+        // Before the rewrite, which the store itself retries if it fails.
+        actor.store.save_service_membership(&self.membership).await?;
+        actor.store.rewrite().await?;
+        // At once, because pruning may soon free more pages.
+        self.connection
+            .upload(UploadRequest { is_compacted: true, ..empty_request(&self.membership) })
+            .await?;
+        Ok(())
+    }
+}
+
+fn empty_request(membership: &ServiceMembership) -> UploadRequest {
+    let (replica, last_erasure) = (membership.replica.clone(), membership.last_erasure);
+    UploadRequest { replica, last_erasure, ..UploadRequest::default() }
+}

@@ -1,0 +1,65 @@
+//! Requests to the cluster actor, which connects a replica to the PostgreSQL database of its service.
+
+use std::ops::RangeInclusive;
+
+use bizra_api::envelope::{EnvelopeSearchPage, EraseResponse};
+use bizra_api::replicas::ReplicaList;
+use bizra_domain::envelope_search::EnvelopeSearch;
+use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry, StoredApiKey};
+use bizra_proof::envelope::log::EnvelopesToErase;
+use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope};
+use bizra_proof::identity::IdentityInfo;
+use bizra_proof::tlog::InclusionProof;
+
+use crate::messages::addr::CallError;
+use crate::messages::requests::requests;
+
+/// Failure to read or write the state that replicas share, with its cause.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot sync with PostgreSQL: {0}")]
+pub struct ClusterError(pub String);
+
+impl ClusterError {
+    /// Machine-readable error code, the same on every API.
+    pub const CODE: &str = "CLUSTER_UNAVAILABLE";
+
+    pub(crate) fn new(cause: impl ToString) -> Self {
+        Self(cause.to_string())
+    }
+}
+
+impl From<CallError> for ClusterError {
+    fn from(error: CallError) -> Self {
+        Self::new(error)
+    }
+}
+
+requests! {
+    /// Requests to the cluster actor. Reads of envelopes and usage wait up to 2 s for the live replicas to upload theirs.
+    ClusterMsg {
+        /// Returns the outcome of the latest sync and upload, without calling the database.
+        status => Status {} -> Result<(), ClusterError>;
+        /// Brings this replica's API keys up to date.
+        sync => Sync {} -> Result<(), ClusterError>;
+        /// Creates, changes or revokes an API key for all replicas. Replies once the change is in force on this one.
+        put_key => PutKey { key: Box<StoredApiKey>, is_revoked: bool } -> Result<Result<(), ApiKeyManagementError>, ClusterError>, once if *is_revoked;
+        /// Replaces the owner's token on all replicas.
+        rotate_token => RotateToken {} -> Result<(), ClusterError>;
+        /// Returns the daily usage of one account, or of all, summed over the replicas.
+        usage => Usage { days: RangeInclusive<u32>, account: Option<String> } -> Result<Vec<LedgerEntry>, ClusterError>;
+        /// Lists the replicas with their public keys.
+        replicas => Replicas {} -> Result<ReplicaList, ClusterError>;
+        /// Looks up an envelope of any replica.
+        find => Find { id: EnvelopeId } -> Result<Option<LoggedEnvelope>, ClusterError>;
+        /// Returns the inclusion proof of an envelope that `find` has found, and the keys of its replica.
+        prove => Prove { id: EnvelopeId } -> Result<Option<(InclusionProof, Vec<IdentityInfo>)>, ClusterError>;
+        /// Lists up to `count` answers of a conversation with the id of their replica; each replica's are newest first.
+        turns => Turns { conversation: String, count: usize } -> Result<Vec<(String, EnvelopeId)>, ClusterError>;
+        /// Lists the envelopes of all replicas, newest first.
+        log => Log { page: EnvelopeLogPageQuery } -> Result<Vec<EnvelopeSummary>, ClusterError>;
+        /// Searches the envelopes of all replicas, with a limit on the work per call.
+        search => Search { search: EnvelopeSearch } -> Result<EnvelopeSearchPage, ClusterError>;
+        /// Erases envelopes from the database, and makes every replica erase its own copies.
+        erase => Erase { erasure: EnvelopesToErase } -> Result<EraseResponse, ClusterError>, once;
+    }
+}

@@ -1,0 +1,361 @@
+"""Replicas on a real PostgreSQL behind a real nginx, with a simulated engine and links that can be cut."""
+
+import collections
+import contextlib
+import functools
+import http.client
+import http.server
+import itertools
+import json
+import os
+import pathlib
+import random
+import re
+import shutil
+import signal
+import socket
+import socketserver
+import subprocess
+import tempfile
+import threading
+import time
+
+CHECKOUT = pathlib.Path(__file__).resolve().parents[2]
+PROGRAMS = pathlib.Path(os.environ["BIZRA_TEST_PROGRAMS"]).resolve()
+POSTGRES, NGINX = (
+    pathlib.Path(os.environ.get(f"BIZRA_TEST_{name.upper()}", CHECKOUT / f"target/real-model/{name}/bin/{name}"))
+    for name in ("postgres", "nginx")
+)
+PROMPT_TOKENS, COMPLETION_TOKENS = 6, 64
+ANSWER_TOKENS = PROMPT_TOKENS + COMPLETION_TOKENS
+WORDS = "A supervisor restarts each child that fails and logs the reason for the restart .".split()
+
+# Below the ephemeral range, so that no outgoing connection takes the port of a stopped server.
+PORTS = itertools.count(random.randrange(20_000, 30_000))
+
+
+def free_port():
+    for port in PORTS:
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+
+
+def eventually(condition, seconds=60):
+    """Polls until `condition` returns something true, and returns that."""
+    end = time.monotonic() + seconds
+    while True:
+        with contextlib.suppress(ConnectionError):
+            if result := condition():
+                return result
+        assert time.monotonic() < end, f"not within {seconds} s"
+        time.sleep(0.02)
+
+
+class Engine(http.server.BaseHTTPRequestHandler):
+    """OpenAI-style server that streams one token per chunk, and pauses for `server.seconds` halfway."""
+
+    protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
+
+    def log_message(self, *_):
+        pass
+
+    def do_GET(self):
+        self.reply("application/json", b'{"data": [{"id": "m"}]}', 0)
+
+    def do_POST(self):
+        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.reply("text/event-stream", answer_stream(request.get("max_tokens", COMPLETION_TOKENS)), self.server.seconds)
+
+    def reply(self, kind, body, seconds):
+        head = f"HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {len(body)}\r\n\r\n".encode()
+        self.wfile.write(head + body[: len(body) // 2])
+        time.sleep(seconds)
+        self.wfile.write(body[len(body) // 2 :])
+
+
+@functools.cache
+def answer_stream(tokens):
+    events = [{"choices": [{"delta": {"content": " " + WORDS[i % len(WORDS)]}}]} for i in range(tokens)]
+    usage = {"prompt_tokens": PROMPT_TOKENS, "completion_tokens": tokens}
+    events.append({"choices": [{"delta": {}, "finish_reason": "stop"}], "usage": usage})
+    return "".join(f"data: {it}\n\n" for it in [*map(json.dumps, events), "[DONE]"]).encode()
+
+
+class Link(socketserver.BaseRequestHandler):
+    """Proxy to PostgreSQL. While `server.is_up` is clear it holds all bytes back, and then delivers them late."""
+
+    def handle(self):
+        with socket.create_connection(("127.0.0.1", self.server.target)) as database:
+            threading.Thread(target=self.copy, args=(self.request, database), daemon=True).start()
+            self.copy(database, self.request)
+
+    def copy(self, source, sink):
+        with contextlib.suppress(OSError):
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                self.server.is_up.wait()
+                # The protocol's ReadyForQuery message ends each round trip.
+                self.server.round_trips += data.count(b"Z\0\0\0\5")
+                sink.sendall(data)
+            sink.shutdown(socket.SHUT_WR)
+
+
+class Server(socketserver.ThreadingTCPServer):
+    daemon_threads, request_queue_size = True, 256
+
+    def __init__(self, stack, handler, **fields):
+        super().__init__(("127.0.0.1", 0), handler)
+        vars(self).update(fields, port=self.server_address[1])
+        threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
+        stack.enter_context(self)
+        stack.callback(self.shutdown)
+
+    def handle_error(self, *_):
+        """Broken connections are the point of these tests."""
+
+
+class Postgres:
+    """A server with a password and a certificate for localhost."""
+
+    def __init__(self, stack):
+        self.root, self.port = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
+        self.prefix = []
+        # PostgreSQL refuses to run as root, and another user may be unable to read its installation.
+        if os.geteuid() == 0 and all(it.stat().st_mode & 1 for it in POSTGRES.parents):
+            self.prefix = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+            os.chown(self.root, 65534, 65534)
+        elif os.geteuid() == 0:
+            self.prefix = ["unshare", "--map-user=65534", "--map-group=65534"]
+        (self.root / "password").write_text("hunter2")
+        initdb = [POSTGRES.with_name("initdb"), *"data -U bizra -A scram-sha-256 --pwfile password -E UTF8 --no-locale -N".split()]
+        certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout data/server.key -out data/server.crt"
+        certificate += " -subj /CN=db -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
+        for command in initdb, certificate.split():
+            done = subprocess.run(self.prefix + command, cwd=self.root, capture_output=True)
+            assert done.returncode == 0, done.stderr
+        self.start()
+        stack.callback(self.stop)
+
+    def url(self, port=None):
+        return f"postgres://bizra:hunter2@localhost:{port or self.port}/postgres"
+
+    def start(self):
+        command = [POSTGRES, "-D", "data", "-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-l"]
+        with (self.root / "log").open("a") as log:
+            self.process = subprocess.Popen(self.prefix + command, cwd=self.root, stderr=log)
+        eventually(lambda: subprocess.run([POSTGRES.with_name("pg_isready"), "-qd", self.url()]).returncode == 0)
+
+    def stop(self):
+        """Stops without a checkpoint, like a crash."""
+        self.process.send_signal(signal.SIGQUIT)
+        self.process.wait()
+
+    def query(self, sql):
+        return subprocess.check_output([POSTGRES.with_name("psql"), "-XAtc", sql, self.url()], text=True).strip()
+
+
+class Endpoint:
+    """An address that serves the node's API."""
+
+    def __init__(self):
+        self.port = free_port()
+
+    def request(self, path, secret, body=None, method=None, **headers):
+        """Returns the status, and the body as JSON or text."""
+        headers |= {"authorization": f"Bearer {secret}", "content-type": "application/json"}
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=90)) as connection:
+            connection.request(method or ("GET" if body is None else "POST"), path, None if body is None else json.dumps(body), headers)
+            response = connection.getresponse()
+            text = response.read().decode()
+            return response.status, json.loads(text) if "json" in response.getheader("content-type", "") else text
+
+    def ask(self, secret, **headers):
+        """Streams an answer. Returns "ok" and its id, or else the error code and None."""
+        body = {"model": "m", "stream": True, "max_tokens": COMPLETION_TOKENS, "messages": [{"role": "user", "content": "Why?"}]}
+        try:
+            status, response = self.request("/v1/chat/completions", secret, body, **headers)
+        except (OSError, http.client.HTTPException):
+            return "broken", None
+        if status != 200:
+            return response["error"]["code"].upper() if isinstance(response, dict) else status, None
+        is_complete = "[DONE]" in response and '"error"' not in response
+        return ("ok", "pci_" + re.search(r"chatcmpl-(\w+)", response)[1]) if is_complete else ("broken", None)
+
+
+class Replica(Endpoint):
+    def __init__(self, service, slots=64, copy_of=None, **settings):
+        """`settings` are environment variables without the prefix, such as CLUSTER__POSTGRES_URL."""
+        super().__init__()
+        self.data, self.log = service.root / str(self.port), service.root / f"{self.port}.log"
+        self.link = Server(service, Link, target=service.postgres.port, is_up=threading.Event(), round_trips=0)
+        self.link.is_up.set()
+        self.settings = {"CLUSTER__POSTGRES_URL": service.postgres.url(self.link.port)} | settings
+        if copy_of:
+            shutil.copytree(copy_of.data, self.data)
+        self.data.mkdir(mode=0o700, exist_ok=True)
+        (self.data / "node.toml").write_text(
+            f"chaos.enabled = true\nhttp = {{ port = {self.port}, drain_seconds = 0, rate.act_per_second = 0 }}\n"
+            f'inference.ollama.url = ""\n[[inference.openai]]\nname = "gpu"\nurl = "http://127.0.0.1:{service.engine.port}"\nparallel = {slots}\n'
+        )
+        self.spawn()
+        service.callback(self.stop, signal.SIGKILL)
+
+    def spawn(self):
+        with self.log.open("a") as log:
+            variables = {f"BIZRA_{name}": value for name, value in self.settings.items()}
+            self.process = subprocess.Popen([PROGRAMS / "bizra-api", "--data-dir", self.data], env=variables, stdout=log, stderr=log)
+        return self
+
+    def ready(self):
+        def has_model():
+            assert self.process.poll() is None, self.log.read_text()[-2000:]
+            return any(it["id"] == "m" for it in self.request("/v1/models", "")[1].get("data", []))
+
+        eventually(has_model)
+        return self
+
+    def stop(self, how=signal.SIGTERM):
+        self.process.send_signal(how)
+        self.process.wait()
+        return self
+
+    @property
+    def token(self):
+        return (self.data / "api-token").read_text().strip()
+
+    def owner(self, path, body=None, method=None, status=200):
+        """Calls the native API with the token."""
+        actual, response = self.request("/api/v1" + path, self.token, body, method)
+        assert actual == status, (path, actual, response, self.log.read_text()[-1500:])
+        return response
+
+    def health(self):
+        return self.owner("/health")["status"]
+
+    def create_key(self, name, **limits):
+        return self.owner(f"/keys/{name}", limits)["secret"]
+
+    def tokens_used(self):
+        rows = self.owner("/usage?days=2")["usage"]
+        return {row["account"]: row["input_tokens"] + row["output_tokens"] for row in rows}
+
+    def pages(self, path, items, cursor):
+        page = self.owner(path)
+        while True:
+            yield from page[items]
+            if page["next"] is None:
+                return
+            page = self.owner(f"{path}&{cursor}={page['next']}")
+
+
+class Service(contextlib.ExitStack):
+    """A temporary database and engine, and the replicas that use them."""
+
+    def __init__(self):
+        super().__init__()
+        # Budgets are renewed at midnight UTC.
+        time.sleep(left if (left := 86_400 - time.time() % 86_400) < 120 else 0)
+        self.root = pathlib.Path(self.enter_context(tempfile.TemporaryDirectory()))
+        self.postgres, self.engine = Postgres(self), Server(self, Engine, seconds=0)
+
+    def replicas(self, count, **settings):
+        """Starts replicas at the same time."""
+        return [it.ready() for it in [Replica(self, **settings) for _ in range(count)]]
+
+    def balancer(self, replicas):
+        """Starts nginx with deploy/nginx.conf, but without affinity, so that every key uses every replica."""
+        endpoint, config = Endpoint(), (CHECKOUT / "deploy/nginx.conf").read_text()
+        config = re.sub(r"hash .*;", "least_conn;", config).replace("listen 3001", f"listen 127.0.0.1:{endpoint.port}")
+        config = re.sub(r"replica(\d):3001 resolve", lambda it: f"127.0.0.1:{replicas[int(it[1]) % len(replicas)].port}", config)
+        path = self.root / f"nginx-{endpoint.port}"
+        folders = "".join(f"{it}_temp_path {path}.{it};" for it in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+        path.write_text(f"daemon off; master_process off; pid {path}.pid; events {{}} http {{ access_log off; {folders}\n{config} }}")
+        self.callback(self.enter_context(subprocess.Popen([NGINX, "-e", f"{path}.log", "-c", path])).kill)
+        eventually(lambda: endpoint.request("/livez", "")[0] == 200)
+        return endpoint
+
+
+class Load:
+    """Callers that stream answers with random keys while the context is open."""
+
+    def __init__(self, endpoint, secrets, callers):
+        self.results, self.is_done = [], threading.Event()
+        self.threads = [threading.Thread(target=self.call, args=(endpoint, secrets)) for _ in range(callers)]
+
+    def call(self, endpoint, secrets):
+        while not self.is_done.is_set():
+            self.results.append(result := endpoint.ask(random.choice(secrets)))
+            self.is_done.wait(0 if result[1] else 0.1)
+
+    def outcomes(self):
+        return collections.Counter(code for code, _ in self.results)
+
+    def answer_more(self, count):
+        goal = self.outcomes()["ok"] + count
+        eventually(lambda: self.outcomes()["ok"] >= goal)
+
+    def __enter__(self):
+        for thread in self.threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *_):
+        self.is_done.set()
+        for thread in self.threads:
+            thread.join()
+
+
+def run_faults(service, keys, callers, outage_seconds):
+    """Kills and cuts off replicas and stops PostgreSQL under load, then checks budgets and usage. Returns a summary."""
+    replicas = a, b, c = service.replicas(3)
+    # Budgets of many sizes run out during different faults.
+    budgets = {f"k{i}": ANSWER_TOKENS * (2 + i % 40) if i % 4 else 10**9 for i in range(keys)}
+    secrets = [a.create_key(name, tokens_per_day=budget) for name, budget in budgets.items()]
+    eventually(lambda: all(len(it.owner("/keys")["keys"]) == keys for it in replicas))
+    service.engine.seconds = 0.1
+    with Load(service.balancer(replicas), secrets, callers) as load:
+        for victim in a, b:
+            load.answer_more(keys)
+            victim.stop(signal.SIGKILL).spawn().ready()
+        c.link.is_up.clear()
+        eventually(lambda: c.health() == "degraded")
+        c.link.is_up.set()
+        load.answer_more(keys)
+        service.postgres.stop()
+        answers_before = load.outcomes()["ok"]
+        b.stop(signal.SIGKILL).spawn().ready()
+        time.sleep(outage_seconds)
+        load.answer_more(keys)
+        answers_in_outage = load.outcomes()["ok"] - answers_before
+        service.postgres.start()
+        eventually(lambda: all(it.health() == "healthy" for it in replicas))
+        load.answer_more(keys)
+    a.stop(), b.stop()
+    used, signed, ids = c.tokens_used(), collections.Counter(), set()
+    for match in c.pages("/pci/envelopes/search?limit=1000", "matches", "before"):
+        ids.add(match["envelope"]["id"])
+        payload = c.owner("/pci/envelope/" + match["envelope"]["id"])["envelope"]["payload"]
+        signed[match["account"]] += payload["prompt_tokens"] + payload["completion_tokens"]
+    assert used == signed, used.items() ^ signed.items()
+    assert {id for _, id in load.results if id} <= ids, "an acknowledged answer was lost"
+    overruns = [used.get(f"key:{name}", 0) - budget for name, budget in budgets.items()]
+    assert 0 <= max(overruns) < 3 * ANSWER_TOKENS, max(overruns)
+    return {
+        "outcomes": dict(load.outcomes()), "answers in the outage": answers_in_outage, "envelopes": len(ids), "tokens": sum(used.values()),
+        "budgets spent": sum(it >= 0 for it in overruns), "largest overrun in answers": max(overruns) / ANSWER_TOKENS,
+    }  # fmt: skip
+
+
+def run_rolling_restart(service, keys, callers):
+    """Restarts each replica in turn under streaming load, and returns the outcomes of the requests."""
+    replicas = service.replicas(3)
+    secrets = [replicas[0].create_key(f"k{i}", tokens_per_day=10**9) for i in range(keys)]
+    eventually(lambda: all(len(it.owner("/keys")["keys"]) == keys for it in replicas))
+    service.engine.seconds = 0.5
+    with Load(service.balancer(replicas), secrets, callers) as load:
+        for replica in replicas:
+            load.answer_more(4 * callers)
+            replica.stop().spawn().ready()
+        load.answer_more(callers)
+    eventually(lambda: sum(replicas[0].tokens_used().values()) == load.outcomes()["ok"] * ANSWER_TOKENS)
+    return dict(load.outcomes())

@@ -1,0 +1,228 @@
+"""Replicas of one service, through their public interfaces. Run with `cargo xtask test-replicas`."""
+
+import concurrent.futures
+import json
+import os
+import shutil
+import signal
+import subprocess
+import unittest
+
+from harness import ANSWER_TOKENS, CHECKOUT, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+
+
+def accepts(replica, secret):
+    return replica.request("/api/v1/key", secret)[0] == 200
+
+
+def spend_all(replica, secret):
+    """Asks until the replica refuses. Returns the number of answers and the error code."""
+    for count in range(200):
+        if (code := replica.ask(secret)[0]) != "ok":
+            return count, code
+    raise AssertionError("the key has no limit")
+
+
+class ServiceTest(unittest.TestCase):
+    def setUp(self):
+        self.service = Service()
+        self.addCleanup(self.service.close)
+        self.postgres = self.service.postgres
+
+    def shared_key(self, replicas, name, **limits):
+        secret = replicas[0].create_key(name, **limits)
+        eventually(lambda: all(accepts(it, secret) for it in replicas))
+        return secret
+
+
+class Keys(ServiceTest):
+    def test_keys_and_the_token_change_everywhere(self):
+        a, b = replicas = self.service.replicas(2)
+        self.assertEqual(a.token, b.token)
+        secret = self.shared_key(replicas, "alice")
+        b.owner("/keys/alice/terms", {"models": ["other\0"]})
+        eventually(lambda: a.ask(secret)[0] == "MODEL_NOT_ALLOWED")
+        b.owner("/actors/cluster/stop", {})
+        a.owner("/keys/alice", method="DELETE")
+        self.assertFalse(accepts(a, secret))
+        eventually(lambda: not accepts(b, secret))
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            statuses = pool.map(lambda it: it.request("/api/v1/keys/alice", it.token, {})[0], replicas)
+        self.assertEqual(sorted(statuses), [200, 409])
+
+        old = a.token
+        a.owner("/token/rotate", {})
+        eventually(lambda: b.token == a.token != old)
+        self.assertEqual([it.request("/api/v1/keys/eve", old, {})[0] for it in replicas], [401, 401])
+
+        secret = self.shared_key(replicas, "bob")
+        b.stop()
+        newer = a.create_key("newer")
+        self.postgres.query("""UPDATE bizra.api_keys SET record = replace(record, '"models"', '"unknown"') WHERE name = 'newer'""")
+        a.owner("/keys/bob", method="DELETE")
+        self.assertFalse(accepts(b.spawn().ready(), secret))
+        self.assertFalse(accepts(b, newer))
+
+    def test_budgets_and_rate_limits_count_all_replicas(self):
+        a, b, c = replicas = self.service.replicas(3)
+        secret = self.shared_key(replicas, "alice", tokens_per_day=20 * ANSWER_TOKENS)
+        self.assertEqual(spend_all(a, secret), (20, "BUDGET_SPENT"))
+        eventually(lambda: b.request("/api/v1/key", secret)[1]["tokens_today"] == 20 * ANSWER_TOKENS)
+        self.assertEqual(spend_all(b, secret), (0, "BUDGET_SPENT"))
+
+        secret = self.shared_key(replicas, "bob", requests_per_minute=1)
+        self.assertEqual(spend_all(a, secret), (1, "KEY_RATE_LIMITED"))
+        eventually(lambda: c.request("/api/v1/key", secret)[1]["tokens_today"] == ANSWER_TOKENS)
+        self.assertEqual(spend_all(c, secret), (0, "KEY_RATE_LIMITED"))
+
+    def test_a_lease_returns_after_a_stop_and_is_settled_after_a_crash(self):
+        a, b, c = replicas = self.service.replicas(3)
+        secret = self.shared_key(replicas, "alice", tokens_per_day=60 * ANSWER_TOKENS)
+        self.assertEqual([it.ask(secret)[0] for it in replicas], ["ok"] * 3)
+        b.stop()
+        c.stop(signal.SIGKILL)
+        self.assertEqual(spend_all(a, secret)[1], "BUDGET_RESERVED")
+        c.spawn().ready()
+        eventually(lambda: spend_all(a, secret)[1] == "BUDGET_SPENT")
+        eventually(lambda: a.tokens_used()["key:alice"] // ANSWER_TOKENS == 60)
+
+
+class Envelopes(ServiceTest):
+    def verify(self, bundle, replica_list):
+        path = self.service.root / "replicas.json"
+        path.write_text(json.dumps(replica_list))
+        command = [PROGRAMS / "bizra", "envelope", "verify", "-", "--signer", path]
+        return subprocess.run(command, input=json.dumps(bundle), capture_output=True, text=True).stdout
+
+    def test_proofs_outlive_their_replica_and_stay_private(self):
+        a, b = replicas = self.service.replicas(2)
+        alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
+        first, _ = (a.ask(alice, **{"x-session-id": "one"})[1] for _ in range(2))
+        self.assertEqual([b.request(f"/api/v1/pci/envelope/{first}", it)[0] for it in (alice, bob)], [200, 404])
+        self.assertEqual([len(b.request("/api/v1/key/envelopes?q=child", it)[1]["matches"]) for it in (alice, bob)], [2, 0])
+        # More than one tile of the Merkle tree.
+        ids = [a.owner("/pci/envelope/create", {"payload": i})["id"] for i in range(260)]
+        a.owner("/identity/rotate", {})
+        last = a.ask(alice)[1]
+        shutil.rmtree(a.stop().data)
+
+        keys = b.request("/log/replicas", "")[1]
+        for id in first, ids[255], last:
+            self.assertRegex(self.verify(b.owner(f"/pci/envelope/{id}/bundle", {}), keys), r"log +ok +entry \d+ of 263\nvalid")
+        bundle = b.owner(f"/pci/envelope/{first}/bundle", {"request": {"messages": [{"role": "user", "content": "Why?"}]}})
+        self.assertRegex(self.verify(bundle, keys), "question +ok")
+        self.assertRegex(self.verify(bundle, {"replicas": [it for it in keys["replicas"] if it["state"] == "live"]}), "signer +FAILED")
+        self.assertEqual(len({it["id"] for it in b.pages("/pci/envelopes?limit=100", "envelopes", "after")}), 263)
+        self.assertEqual(len(list(b.pages("/pci/envelopes/search?limit=100", "matches", "before"))), 263)
+
+        self.assertIn("turns 1 to 2 without a gap", self.verify(b.owner(f"/pci/envelope/{first}/conversation"), keys))
+        b.ask(alice, **{"x-session-id": "one"})
+        b.owner(f"/pci/envelope/{first}/conversation", status=409)
+
+    def test_an_erasure_reaches_a_replica_that_was_cut_off(self):
+        a, b, c = replicas = self.service.replicas(3)
+        alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
+        c.link.is_up.clear()
+        erased, kept = [it.ask(alice)[1] for it in replicas], [b.ask(bob)[1]]
+        response = a.owner("/pci/envelopes/erase", {"key": "alice"})
+        self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
+        self.assertIsNone(b.owner(f"/pci/envelope/{erased[1]}")["envelope"])
+        kept.append(c.ask(alice)[1])
+        c.link.is_up.set()
+        eventually(lambda: self.postgres.query("SELECT count(*) FROM bizra.envelopes") == "5" and c.health() == "healthy")
+        for replica in replicas:
+            has_text = [replica.owner(f"/pci/envelope/{id}")["envelope"] is not None for id in erased + kept]
+            self.assertEqual(has_text, [False] * 3 + [True] * 2)
+        self.assertEqual(a.owner("/pci/envelopes/erase", {"ids": kept[:1]}), {"erased": 1})
+        self.assertEqual(a.owner("/pci/envelopes/erase", {"all": True}), {"erased": 1})
+        self.assertEqual(self.postgres.query("SELECT count(body) + count(salt) FROM bizra.envelopes"), "0")
+
+    def test_retention_reaches_the_envelopes_of_a_removed_replica(self):
+        a = Replica(self.service).ready()
+        ids = [a.ask(a.token)[1] for _ in range(2)]
+        a.stop()
+        self.postgres.query("UPDATE bizra.envelopes SET stored_ms = stored_ms - 2 * 86400000 WHERE index = 0")
+        b = Replica(self.service, STORE__LOG_DAYS_MAX="1", STORE__KEEP_ANSWER_TEXT="false").ready()
+        eventually(lambda: [b.owner(f"/pci/envelope/{id}")["envelope"] is None for id in ids] == [True, False])
+        b.ask(b.token), b.stop()
+        self.assertEqual(self.postgres.query("SELECT count(*), count(body) FROM bizra.envelopes"), "3|1")
+
+
+class Joining(ServiceTest):
+    def assert_refused(self, replica, reason):
+        self.assertNotEqual(replica.process.wait(60), 0)
+        self.assertIn(reason, replica.log.read_text())
+        self.assertNotIn("hunter2", replica.log.read_text())
+
+    def test_a_single_node_brings_its_data_and_a_copy_counts_nothing_twice(self):
+        a, rival = self.service.replicas(2, CLUSTER__POSTGRES_URL="")
+        token, secret = a.token, a.create_key("alice", tokens_per_day=5 * ANSWER_TOKENS)
+        rival.create_key("alice")
+        id = a.ask(secret)[1]
+        a.settings = rival.settings = {"CLUSTER__POSTGRES_URL": self.postgres.url()}
+        a.stop()
+        early = Replica(self.service, copy_of=a, CLUSTER__POSTGRES_URL="").ready().stop()
+        a.spawn().ready().stop()
+        early.settings, a.settings = a.settings, {}
+        self.assert_refused(early.spawn(), "copy of another replica")
+        self.assert_refused(a.spawn(), "cluster.detached")
+        self.assert_refused(rival.stop().spawn(), "different API keys named alice")
+        b, copy = Replica(self.service).ready(), Replica(self.service, copy_of=a).ready()
+        self.assertEqual(b.token, token)
+        self.assertEqual(b.request(f"/api/v1/pci/envelope/{id}", secret)[0], 200)
+        self.assertEqual(spend_all(copy, secret), (4, "BUDGET_SPENT"))
+        copy.stop()
+        self.assertEqual(b.tokens_used(), {"key:alice": 5 * ANSWER_TOKENS})
+
+    def test_a_moved_directory_uploads_the_rest_and_a_rolled_back_one_is_refused(self):
+        a = Replica(self.service).ready().stop()
+        snapshot = {it: it.read_bytes() for it in a.data.glob("node.*")}
+        a.spawn().ready().ask(a.token)
+        eventually(a.tokens_used)
+        self.postgres.stop()
+        a.ask(a.token), a.stop(), self.postgres.start()
+        moved = Replica(self.service, copy_of=a).ready()
+        eventually(lambda: moved.tokens_used() == {"owner": 2 * ANSWER_TOKENS})
+        for path, content in snapshot.items():
+            path.write_bytes(content)
+        self.assert_refused(a.spawn(), "cloned or rolled back")
+
+    def test_tls_verifies_the_server(self):
+        url, file = self.postgres.url() + "?sslmode=verify-full", self.service.root / "url"
+        self.assert_refused(Replica(self.service, CLUSTER__POSTGRES_URL=url), "cluster.postgres_ca_file")
+        file.touch(mode=0o600)
+        file.write_text(url + "\n")
+        ca = self.postgres.root / "data/server.crt"
+        Replica(self.service, CLUSTER__POSTGRES_URL="", CLUSTER__POSTGRES_URL_FILE=file, CLUSTER__POSTGRES_CA_FILE=ca).ready()
+        sql = "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name = 'bizra'"
+        self.assertEqual(self.postgres.query(sql), "t")
+
+
+class Faults(ServiceTest):
+    def test_a_replica_restarts_and_answers_within_its_lease_during_an_outage(self):
+        a = Replica(self.service).ready()
+        secret = a.create_key("alice", tokens_per_day=20 * ANSWER_TOKENS)
+        # This takes two syncs, after which the first key's lease is on disk.
+        unlimited = a.create_key("bob")
+        self.postgres.stop()
+        a.stop(signal.SIGKILL).spawn().ready()
+        self.assertEqual((a.health(), a.request("/readyz", "")[0]), ("degraded", 200))
+        self.assertEqual(spend_all(a, secret), (10, "CLUSTER_UNAVAILABLE"))
+        self.assertEqual(a.ask(unlimited)[0], "ok")
+        for path, method in ("/keys/eve", "POST"), ("/keys/bob", "DELETE"), ("/token/rotate", "POST"):
+            self.assertIn("PostgreSQL", a.owner(path, {}, method, status=503)["error"])
+        self.postgres.start()
+        eventually(lambda: a.health() == "healthy")
+        self.assertEqual(spend_all(a, secret), (10, "BUDGET_SPENT"))
+        eventually(lambda: a.tokens_used() == {"key:alice": 20 * ANSWER_TOKENS, "key:bob": ANSWER_TOKENS})
+
+    def test_faults_under_load_overrun_no_budget_and_lose_no_usage(self):
+        run_faults(self.service, keys=40, callers=8, outage_seconds=0)
+
+    def test_a_rolling_restart_fails_no_request(self):
+        self.assertEqual(set(run_rolling_restart(self.service, keys=8, callers=16)), {"ok"})
+
+
+class Manifests(unittest.TestCase):
+    def test_the_manifests_match_the_kubernetes_api(self):
+        subprocess.run([os.environ["BIZRA_TEST_KUBERNETES_VALIDATE"], "--strict", CHECKOUT / "deploy/kubernetes.yaml"], check=True)
