@@ -406,11 +406,12 @@ impl Actor for InferenceRouterActor {
     async fn start(&self) -> Result<Arc<RouterService>, ActorError> {
         let Self { gates, envelope, backends, rules, metrics, events, store, accounts, .. } =
             self.clone();
+        let pool = BackendPool::new(backends, rules, &metrics, events);
         Ok(Arc::new(RouterService {
             gates,
             envelope,
-            listing: BackendModelListCache::new(Arc::clone(&backends), rules.aliases.clone()),
-            pool: BackendPool::new(backends, rules, &metrics, events),
+            listing: BackendModelListCache::new(pool.clone(), pool.rules().aliases.clone()),
+            pool,
             meanings: Default::default(),
             analyses: Arc::default(),
             redactor: self.redactor.clone(),

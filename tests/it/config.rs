@@ -354,6 +354,35 @@ fn model_servers_are_parsed_and_each_invalid_value_is_located() {
 }
 
 #[test]
+fn headers_and_dns_discovery_are_validated_without_showing_values() {
+    let with = |url: &str, text: &str| {
+        load_text(&format!("[[inference.openai]]\nname = 'a'\nurl = '{url}'\n{text}"))
+    };
+    for (text, reason) in [
+        ("headers = 'hunter2'", "headers: must be a table"),
+        ("headers = { 'a: hunter2' = 'b' }", "a header name must be"),
+        ("headers = { Host = 'hunter2' }", "host is reserved"),
+        ("headers = { a = ['hunter2'] }", "a must be a string"),
+        ("headers = { a = \"hunter2\\r\\nb: c\" }", "a must be a string"),
+        ("headers = { a = 'hunter2 {key}' }", "a has an unknown placeholder"),
+        ("headers = { a = 'hunter2', A = 'b' }", "a is set twice"),
+        ("api_key = 'k'\nheaders = { Authorization = 'hunter2' }", "together with an API key"),
+        ("dns_discovery = true\nproxy = 'http://b:1'", "together with proxy"),
+    ] {
+        let error = with("http://a", text).expect_err(text);
+        assert!(error.contains(reason) && !error.contains("hunter2"), "{error}");
+    }
+    for url in ["http://10.0.0.1/v1", "http://[::1]:80"] {
+        refused(with(url, "dns_discovery = true"), &["[0].dns_discovery: needs a host name"]);
+    }
+    let config = with("http://a", r#"headers = { x-json = '{"hunter2":{priority}}' }"#).unwrap();
+    for printed in [format!("{config:?}"), toml::to_string(&config).unwrap()] {
+        assert!(printed.contains("x-json") && !printed.contains("hunter2"), "{printed}");
+    }
+    assert!(!config.inference.openai[0].is_shared_with_peers());
+}
+
+#[test]
 fn no_error_leaks_an_api_key() {
     let variable = "BIZRA_INFERENCE__OPENAI";
     for text in [

@@ -66,6 +66,7 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         tier: None,
         model: None,
         is_from_peer: false,
+        flow: None,
         suffix: None,
         load: Default::default(),
         cache_salt: None,

@@ -18,6 +18,7 @@ mod embedding;
 mod engines;
 mod federation;
 mod gates;
+mod gpu_cluster;
 mod history;
 mod http;
 mod hunter;

@@ -11,6 +11,7 @@ use crate::edge::llama_server::LlamaServerStream;
 use crate::upstream::{ConnectOptions, ServerModelInfo, ServerTimeouts};
 use crate::{anthropic, ollama, openai};
 
+pub mod balancer;
 pub mod configured;
 
 /// API that a model server implements.

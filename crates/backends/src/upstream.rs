@@ -1,14 +1,17 @@
 //! Code shared by the model server clients: HTTP and TLS setup, timeouts, model descriptions and error parsing.
 
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_config::ModelServerHeaders;
 use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::fairness::ClientFlow;
 use bizra_proof::json::to_compact_bytes;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue, RETRY_AFTER};
+use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Proxy, Response, StatusCode, Url, redirect};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -89,6 +92,10 @@ pub struct ConnectOptions {
     pub proxy: Option<String>,
     /// Whether the server closes keep-alive connections. If so, each request uses a new connection.
     pub closes_connections: bool,
+    /// Extra request headers. Outside [`with_client_headers`], the fairness id is `node` and the priority is 1.
+    pub headers: ModelServerHeaders,
+    /// Host name, and the address to use instead of resolving it. The `Host` header and TLS still use the name.
+    pub pinned_address: Option<(String, IpAddr)>,
 }
 
 impl std::fmt::Debug for ConnectOptions {
@@ -98,6 +105,8 @@ impl std::fmt::Debug for ConnectOptions {
             .field("ca_file", &self.ca_file)
             .field("proxy", &self.proxy)
             .field("closes_connections", &self.closes_connections)
+            .field("headers", &self.headers)
+            .field("pinned_address", &self.pinned_address)
             .finish()
     }
 }
@@ -155,7 +164,7 @@ pub fn build_http_client(
     options: &ConnectOptions,
 ) -> Result<Client, ServerError> {
     let fail = |reason: String| ServerError::Unreachable(reason);
-    let mut headers = HeaderMap::new();
+    let mut headers = render_headers(&options.headers, "node", 1);
     if let Some(key) = &options.api_key {
         let value = HeaderValue::from_str(&format!("Bearer {key}"));
         let mut value = value.map_err(|_| fail("API key is not a valid header value".into()))?;
@@ -170,6 +179,11 @@ pub fn build_http_client(
         .pool_max_idle_per_host(if options.closes_connections { 0 } else { IDLE_CONNECTIONS_MAX })
         .pool_idle_timeout(IDLE_TIMEOUT)
         .redirect(redirect::Policy::none());
+    let builder = match &options.pinned_address {
+        // Port 0 stands for the port of the URL.
+        Some((host, address)) => builder.resolve(host, SocketAddr::new(*address, 0)),
+        None => builder,
+    };
     let builder = match &options.proxy {
         Some(proxy) => {
             builder.proxy(Proxy::all(proxy).map_err(|error| fail(root_cause_message(&error)))?)
@@ -286,6 +300,29 @@ pub(super) async fn error_from_response(
 tokio::task_local! {
     /// SHA-256 in hex of the last body that was posted within [`capture_request_body_hash`].
     static SENT_SHA256: std::cell::Cell<Option<String>>;
+    /// Headers for the requests that are posted within [`with_client_headers`].
+    static CLIENT_HEADERS: HeaderMap;
+}
+
+/// Runs `work`, whose POST requests get `headers` with the fairness id and priority of `flow`.
+pub fn with_client_headers<F: Future>(
+    headers: &ModelServerHeaders,
+    flow: Option<&ClientFlow>,
+    work: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    let flow = flow.filter(|_| !headers.is_empty());
+    let rendered = flow.map(|it| render_headers(headers, &it.fairness_id(), it.priority));
+    CLIENT_HEADERS.scope(rendered.unwrap_or_default(), work)
+}
+
+fn render_headers(headers: &ModelServerHeaders, fairness_id: &str, priority: u8) -> HeaderMap {
+    // Nothing is dropped here: `ModelServerHeaders` holds only valid names and values.
+    let parsed = headers.render(fairness_id, priority).into_iter().filter_map(|(name, value)| {
+        let mut value = HeaderValue::try_from(value).ok()?;
+        value.set_sensitive(true);
+        Some((HeaderName::try_from(name).ok()?, value))
+    });
+    parsed.collect()
 }
 
 /// Runs `work`, and also returns the SHA-256 in hex of the last request body that it sent to a server.
@@ -296,14 +333,19 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
 }
 
 /// Builds a POST request with the JSON text `body`. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
-/// hash the exact bytes sent.
+/// hash the exact bytes sent and [`with_client_headers`] applies.
 pub(super) fn json_post_with_hash_capture(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: Vec<u8>,
 ) -> reqwest::RequestBuilder {
     let _ = SENT_SHA256.try_with(|sent| sent.set(Some(bizra_proof::digest::sha256_hex(&body))));
-    client.post(url).header(reqwest::header::CONTENT_TYPE, "application/json").body(body)
+    let headers = CLIENT_HEADERS.try_with(HeaderMap::clone).unwrap_or_default();
+    client
+        .post(url)
+        .headers(headers)
+        .header(reqwest::header::CONTENT_TYPE, "application/json")
+        .body(body)
 }
 
 /// Classifies an error message that a server reports in a 5xx response or inside a stream.

@@ -97,7 +97,7 @@ pub(super) async fn run(
         api_key: args.api_key.as_deref().map(Into::into),
         ca_file: target.ca.clone(),
         closes_connections: true,
-        proxy: None,
+        ..ConnectOptions::default()
     };
     let server = OpenAiServer::new(&args.url, ServerTimeouts::default(), &options)
         .map_err(failed)?

@@ -7,7 +7,7 @@ use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
-use super::empty_is_none;
+use super::{ModelServerHeaders, empty_is_none};
 
 /// Maximum model servers in each configured list, since each runs as its own actor.
 const SERVERS_MAX: usize = 32;
@@ -32,9 +32,14 @@ pub struct ModelServerConfig {
     /// Proxy URL; `None` (an empty string) connects directly.
     #[serde(with = "empty_is_none")]
     pub proxy: Option<String>,
+    /// Extra request headers.
+    pub headers: ModelServerHeaders,
+    /// Whether requests are balanced over all addresses of the URL's host name, which is resolved at every probe.
+    pub dns_discovery: bool,
     /// Routing tier (local or pool) of the server's models.
     pub tier: ServerTier,
-    /// Whether other federation members may use this server's models; `None` means yes unless it has an API key.
+    /// Whether other federation members may use this server's models; `None` means yes unless it has an API key
+    /// or headers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<bool>,
     /// Whether secrets are redacted from requests to this server; `None` means yes unless its address is loopback or
@@ -44,7 +49,7 @@ pub struct ModelServerConfig {
     /// Default model for requests that name none; `None` (an empty string) selects the first that the server lists.
     #[serde(with = "empty_is_none")]
     pub model: Option<String>,
-    /// Maximum concurrent requests; further ones are queued.
+    /// Maximum concurrent requests, per address with `dns_discovery`; further ones are queued.
     pub parallel: usize,
     /// Interval between probes of the server's health and model list, in seconds.
     pub probe_seconds: u64,
@@ -60,9 +65,11 @@ pub struct ModelServerConfig {
 
 impl ModelServerConfig {
     /// Whether other federation members may use this server's models. Off by default with an API key, which usually
-    /// means a paid service.
+    /// means a paid service, and with headers, which may hold one.
     pub fn is_shared_with_peers(&self) -> bool {
-        self.share.unwrap_or(self.api_key.is_none() && self.api_key_file.is_none())
+        self.share.unwrap_or(
+            self.api_key.is_none() && self.api_key_file.is_none() && self.headers.is_empty(),
+        )
     }
 }
 
@@ -75,6 +82,8 @@ impl Default for ModelServerConfig {
             api_key_file: None,
             ca_file: None,
             proxy: None,
+            headers: ModelServerHeaders::default(),
+            dns_discovery: false,
             tier: ServerTier::Local,
             share: None,
             external: None,

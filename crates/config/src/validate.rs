@@ -387,6 +387,21 @@ fn validate_servers(list: &str, servers: &[ModelServerConfig]) -> Result<(), Inv
                 format!("{proxy:?} is not of the form http://host:port"),
             ));
         }
+        let key_header = if list == "inference.anthropic" { "x-api-key" } else { "authorization" };
+        let has_key = server.api_key.is_some() || server.api_key_file.is_some();
+        if has_key && server.headers.names().any(|name| name == key_header) {
+            let reason =
+                format!("{key_header} is set together with an API key; set only one of them");
+            return Err(invalid_value_error(key("headers"), reason));
+        }
+        if server.dns_discovery && server.proxy.is_some() {
+            let reason = "is set together with proxy, which resolves the host name itself";
+            return Err(invalid_value_error(key("dns_discovery"), reason));
+        }
+        if server.dns_discovery && has_ip_address_as_host(&server.url) {
+            let reason = "needs a host name in url, not an IP address";
+            return Err(invalid_value_error(key("dns_discovery"), reason));
+        }
         validate_server_limits(&format!("{list}[{index}]"), server)?;
     }
     Ok(())
@@ -419,6 +434,11 @@ fn is_server_url(url: &str) -> bool {
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
     let is_plain = |c: u8| c.is_ascii_alphanumeric() || b"-._~/".contains(&c);
     ["http", "https"].contains(&scheme) && is_url_authority(authority) && path.bytes().all(is_plain)
+}
+
+fn has_ip_address_as_host(url: &str) -> bool {
+    let host = url.split_once("://").and_then(|(_, rest)| rest.split([':', '/']).next());
+    host.is_some_and(|host| host.starts_with('[') || host.parse::<IpAddr>().is_ok())
 }
 
 fn validate_telemetry(config: &Config) -> Result<(), InvalidConfigValue> {

@@ -299,6 +299,9 @@ pub struct InferenceRequest {
     /// Key that keeps clients' prompt caches apart: a cached prompt is reused only by requests with the same value. Set
     /// by the router; `None` for requests of the node's owner.
     pub cache_salt: Option<String>,
+    /// Client that the request is scheduled for. Set by the router for each attempt; `None` for the node's own probes.
+    #[serde(skip)]
+    pub flow: Option<Box<fairness::ClientFlow>>,
     /// Random salt for the prompt hash in the answer's signed envelope, so that the prompt cannot be guessed from the
     /// hash. Set by the router or the requesting peer; `None` for an older peer, which expects unsalted hashes.
     #[serde(skip)]
@@ -515,6 +518,8 @@ pub struct ModelInfo {
     pub last_seen_ms: u64,
     /// Note for operators, for instance that this is a demo.
     pub note: Option<String>,
+    /// Current concurrency limit of the model's backend, if it depends on how many servers are behind it.
+    pub backend_parallel: Option<usize>,
 }
 
 impl ModelInfo {

@@ -310,6 +310,7 @@ impl ModelCache {
         let no_chat = peek.as_ref().and_then(|peek| peek.no_chat.clone());
         let context = peek.as_ref().map(|peek| settings.context_tokens(&model, peek));
         ModelInfo {
+            backend_parallel: None,
             name: model.name,
             aliases: model.aliases,
             tier: Tier::Edge,

@@ -5,10 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bizra_backends::anthropic;
+use bizra_backends::model_server::balancer::{
+    AssignedInstance, DnsDiscovery, HostResolver, INSTANCES_MAX, InstanceBalancer, SystemResolver,
+};
 use bizra_backends::model_server::configured::{ConfiguredServer, ServerConfigError};
 use bizra_backends::model_server::{ModelServer, ServerKind};
-use bizra_backends::upstream::capture_request_body_hash;
 use bizra_backends::upstream::{ServerModelInfo, enabled_request_kinds};
+use bizra_backends::upstream::{capture_request_body_hash, with_client_headers};
+use bizra_config::ModelServerHeaders;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
@@ -21,15 +25,16 @@ use bizra_domain::inference::{
 };
 use bizra_os::clock;
 use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::actors::backend::partial::PartialAnswer;
 use crate::actors::backend::{
-    AnswerInterruption, continuation_unsupported_error, run_generation_and_reply,
+    AnswerInterruption, BackendAnswer, continuation_unsupported_error, run_generation_and_reply,
     send_started_chunk, unsupported_request_error,
 };
 use crate::messages::addr::Deadline;
@@ -44,7 +49,7 @@ pub struct RemoteBackendSettings {
     pub tier: Tier,
     /// Default model for requests that name none. If `None`, the server's first suitable model is used.
     pub model: Option<String>,
-    /// Maximum number of concurrent requests.
+    /// Maximum number of concurrent requests per instance of the server.
     pub parallel: usize,
     /// Interval between health probes.
     pub probe_interval: Duration,
@@ -61,7 +66,9 @@ pub struct RemoteBackendSettings {
 pub struct RemoteBackend {
     server: Arc<ModelServer>,
     settings: Arc<RemoteBackendSettings>,
-    slots: Arc<Semaphore>,
+    headers: Arc<ModelServerHeaders>,
+    discovery: Option<Arc<DnsDiscovery>>,
+    balancer: Arc<InstanceBalancer>,
     last_probe: Arc<watch::Sender<HealthProbeResult>>,
     /// Triggers an immediate health probe of the server.
     probe_now: Arc<Notify>,
@@ -111,8 +118,10 @@ impl RemoteBackend {
     /// Creates a backend for `server`, which is probed at every start and then periodically.
     pub fn new(server: ModelServer, settings: RemoteBackendSettings) -> Self {
         Self {
+            balancer: Arc::new(InstanceBalancer::new(&server, settings.parallel, None)),
             server: Arc::new(server),
-            slots: Arc::new(Semaphore::new(settings.parallel)),
+            headers: Arc::default(),
+            discovery: None,
             settings: Arc::new(settings),
             last_probe: Arc::new(watch::Sender::new(HealthProbeResult::default())),
             probe_now: Arc::default(),
@@ -128,11 +137,25 @@ impl RemoteBackend {
     pub fn all_from_config(
         config: &bizra_config::InferenceConfig,
     ) -> Result<Vec<Self>, ServerConfigError> {
-        ConfiguredServer::all_from_config(config).into_iter().map(Self::from_config).collect()
+        ConfiguredServer::all_from_config(config)
+            .into_iter()
+            .map(|it| Self::from_config(it, Arc::new(SystemResolver)))
+            .collect()
     }
 
-    fn from_config(configured: ConfiguredServer) -> Result<Self, ServerConfigError> {
+    /// Creates a backend for one configured server. `resolver` is used if it has `dns_discovery`.
+    ///
+    /// # Errors
+    /// As [`Self::all_from_config`].
+    pub fn from_config(
+        configured: ConfiguredServer,
+        resolver: Arc<dyn HostResolver>,
+    ) -> Result<Self, ServerConfigError> {
         let server = configured.client()?;
+        let discovery = configured
+            .config
+            .dns_discovery
+            .then(|| Arc::new(DnsDiscovery { server: configured.clone(), resolver }));
         let ConfiguredServer { name, section, config, .. } = configured;
         let settings = RemoteBackendSettings {
             is_configured: !config.name.is_empty() || config.model.is_some(),
@@ -147,7 +170,7 @@ impl RemoteBackend {
             probe_interval: Duration::from_secs(config.probe_seconds),
             section,
         };
-        Ok(Self::new(server, settings))
+        Ok(Self { headers: Arc::new(config.headers), discovery, ..Self::new(server, settings) })
     }
 
     /// Persists the server's model list in `store`, so that it is known even if the server is down at startup. Without
@@ -176,7 +199,11 @@ impl RemoteBackend {
         });
         let seen = HealthProbeResult { models: models.collect(), ..HealthProbeResult::default() };
         Ok(Self {
-            slots: Arc::new(Semaphore::new(self.concurrency_max())),
+            balancer: Arc::new(InstanceBalancer::new(
+                &self.server,
+                self.settings.parallel,
+                self.discovery.clone(),
+            )),
             last_probe: Arc::new(watch::Sender::new(seen)),
             probe_now: Arc::default(),
             has_overflowed: Arc::default(),
@@ -226,9 +253,10 @@ impl RemoteBackend {
         self.server.kind().as_str()
     }
 
-    /// Returns the maximum number of concurrent requests.
+    /// Returns the maximum number of concurrent requests. With DNS discovery, the current limit is
+    /// [`ModelInfo::backend_parallel`].
     pub fn concurrency_max(&self) -> usize {
-        self.settings.parallel
+        self.settings.parallel * if self.discovery.is_some() { INSTANCES_MAX } else { 1 }
     }
 
     /// Probes the server periodically. Never returns.
@@ -236,8 +264,8 @@ impl RemoteBackend {
         let mut skipped = 0;
         loop {
             // A server that is generating is up. Some abort the answer when asked for their models: llama-cpp-python
-            // treats any request as superseding the current one.
-            let is_answering = self.slots.available_permits() < self.settings.parallel;
+            // treats any request as superseding the current one. Discovery must go on under load, when servers are added.
+            let is_answering = self.discovery.is_none() && self.balancer.has_requests();
             let is_present = self.last_probe.borrow().reachability == ServerReachability::Reachable;
             if is_answering && is_present && skipped < PROBES_SKIPPED_MAX {
                 skipped += 1;
@@ -254,16 +282,7 @@ impl RemoteBackend {
 
     async fn probe(&self) {
         let before = self.last_probe.borrow().clone();
-        let listed = self.server.models(&before.models).await.and_then(|models| {
-            // Treat as down: otherwise an unmounted model directory would send prompts to members.
-            if models.is_empty() && !before.models.is_empty() {
-                return Err(ServerError::Refused(
-                    "the server listed models before, but now lists none".to_owned(),
-                ));
-            }
-            Ok(models)
-        });
-        let seen = match listed {
+        let seen = match self.balancer.probe(&before.models).await {
             Ok(models) => {
                 if before.reachability != ServerReachability::Reachable {
                     let (url, models) = (self.server.url(), models.len());
@@ -432,6 +451,98 @@ impl RemoteBackend {
         format!("{} {reason}; {fix}", self.server_description())
     }
 
+    /// Generates on one instance of the server, and on another if that fails before text was streamed. The router
+    /// continues streams that fail later.
+    async fn generate_with_failover(
+        &self,
+        request: &InferenceRequest,
+        model: &ServerModelInfo,
+        chunks: Option<&mpsc::Sender<AnswerChunk>>,
+        began: Instant,
+        deadline: Deadline,
+    ) -> Result<BackendAnswer, AnswerInterruption> {
+        let mut instance = self.balancer.assign(request, None).ok_or_else(|| {
+            AnswerInterruption::Server(ServerError::Unreachable("no address is known".to_owned()))
+        })?;
+        let mut attempts = 0;
+        loop {
+            let mut partial = PartialAnswer::new(request, chunks, began, 0);
+            let received =
+                self.generate_on(&instance, request, model, chunks, &mut partial, deadline).await;
+            attempts += 1;
+            let error = match &received {
+                Err(AnswerInterruption::Server(error)) if self.discovery.is_some() => error,
+                _ => return received,
+            };
+            let (is_down, attempts_max) = match error {
+                // A scale-down removes many instances at once.
+                ServerError::Unreachable(_) => (true, INSTANCES_MAX),
+                // A prompt that crashes or overloads a server must not be sent to all of them.
+                ServerError::BrokenOff(_) => (true, 2),
+                ServerError::TurnedAway { .. } | ServerError::UnknownModel(_) => (false, 2),
+                _ => return received,
+            };
+            if is_down {
+                instance.eject(error);
+            }
+            self.probe_now.notify_one();
+            if attempts >= attempts_max || partial.has_streamed() {
+                return received;
+            }
+            let Some(other) = self.balancer.assign(request, Some(&instance)) else {
+                return received;
+            };
+            instance = other;
+        }
+    }
+
+    /// Waits for a slot of `instance` and generates there, resuming after preemptions.
+    async fn generate_on(
+        &self,
+        instance: &AssignedInstance,
+        request: &InferenceRequest,
+        model: &ServerModelInfo,
+        chunks: Option<&mpsc::Sender<AnswerChunk>>,
+        partial: &mut PartialAnswer<'_>,
+        deadline: Deadline,
+    ) -> Result<BackendAnswer, AnswerInterruption> {
+        let (server, slots) = (instance.server(), instance.slots());
+        let all = u32::try_from(self.settings.parallel).unwrap_or(u32::MAX);
+        let is_fragile = request.is_streamed && !request.expects_plain_text_output();
+        let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
+        let place = slots.acquire_many(if is_alone { all } else { 1 }).await;
+        let mut place = place.map_err(|_| AnswerInterruption::Cancelled)?;
+        send_started_chunk(&model.name, request, chunks)
+            .await
+            .map_err(|_| AnswerInterruption::Cancelled)?;
+        let producer = ModelAndEngineId {
+            model: model.name.clone(),
+            model_digest: model.digest.clone(),
+            engine: None,
+        };
+        let can_prefill =
+            |request: &InferenceRequest, prefix: &AnswerPrefix| server.can_prefill(request, prefix);
+        loop {
+            let next = partial.build_request_for_rest_of_answer(producer.clone(), can_prefill)?;
+            let answer = Box::pin(server.generate(&model.name, &next));
+            let answer = with_client_headers(&self.headers, request.flow.as_deref(), answer);
+            match partial.receive_and_forward_chunks(answer, &model.name, deadline).await {
+                Err(AnswerInterruption::Server(ServerError::Preempted))
+                    if partial.record_preemption_and_check_limit() =>
+                {
+                    self.has_overflowed.store(true, Ordering::Relaxed);
+                    // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
+                    drop(place);
+                    place =
+                        slots.acquire_many(all).await.map_err(|_| AnswerInterruption::Cancelled)?;
+                }
+                Err(AnswerInterruption::Server(ServerError::CannotContinue(_)))
+                    if partial.try_fall_back_to_regeneration() => {}
+                received => return received,
+            }
+        }
+    }
+
     async fn generate(
         self,
         request: InferenceRequest,
@@ -442,49 +553,8 @@ impl RemoteBackend {
         let seen = self.latest_health_probe_result().await;
         let model = self.select_model(&request, &seen)?;
         self.check_capabilities(&request, model)?;
-        let all = u32::try_from(self.concurrency_max()).unwrap_or(u32::MAX);
-        let is_fragile = request.is_streamed && !request.expects_plain_text_output();
-        let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
-        let place = self.slots.acquire_many(if is_alone { all } else { 1 }).await;
-        let mut place = place.map_err(|_| BackendError::Cancelled)?;
-        send_started_chunk(&model.name, &request, chunks.as_ref()).await?;
-        let mut partial = PartialAnswer::new(&request, chunks.as_ref(), began, 0);
-        let producer = ModelAndEngineId {
-            model: model.name.clone(),
-            model_digest: model.digest.clone(),
-            engine: None,
-        };
-        let can_prefill = |request: &InferenceRequest, prefix: &AnswerPrefix| {
-            self.server.can_prefill(request, prefix)
-        };
-        let received = loop {
-            let next = match partial.build_request_for_rest_of_answer(producer.clone(), can_prefill)
-            {
-                Ok(next) => next,
-                Err(broken) => break Err(broken),
-            };
-            match partial
-                .receive_and_forward_chunks(
-                    self.server.generate(&model.name, &next),
-                    &model.name,
-                    deadline,
-                )
-                .await
-            {
-                Err(AnswerInterruption::Server(ServerError::Preempted))
-                    if partial.record_preemption_and_check_limit() =>
-                {
-                    self.has_overflowed.store(true, Ordering::Relaxed);
-                    // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
-                    drop(place);
-                    place =
-                        self.slots.acquire_many(all).await.map_err(|_| BackendError::Cancelled)?;
-                }
-                Err(AnswerInterruption::Server(ServerError::CannotContinue(_)))
-                    if partial.try_fall_back_to_regeneration() => {}
-                received => break received,
-            }
-        };
+        let received =
+            self.generate_with_failover(&request, model, chunks.as_ref(), began, deadline).await;
         let no_logprobs = "does not return log probabilities";
         let is_plain =
             matches!(request.form, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
@@ -553,11 +623,17 @@ impl RemoteBackend {
             .iter()
             .find(|it| it.name == name)
             .ok_or_else(|| unknown_model_error(name, &seen))?;
-        let can = self
-            .server
-            .load_or_unload_model(model, keep_alive)
-            .await
-            .map_err(|error| self.map_error(error, &seen))?;
+        let mut servers = self.balancer.healthy_servers();
+        if servers.is_empty() {
+            // The server may be back; if not, the client gets the reason.
+            servers.push(ModelServer::clone(&self.server));
+        }
+        let calls: Vec<_> =
+            servers.iter().map(|it| it.load_or_unload_model(model, keep_alive)).collect();
+        let mut can = true;
+        for outcome in join_all(calls).await {
+            can &= outcome.map_err(|error| self.map_error(error, &seen))?;
+        }
         if !can && keep_alive == Some(KeepAlive::For(0)) {
             return Err(self.unsupported_error("model", model, "cannot be unloaded by this node"));
         }
@@ -618,7 +694,9 @@ impl RemoteBackend {
         {
             return None;
         }
+        let backend_parallel = self.discovery.as_ref().map(|_| self.balancer.concurrency_limit());
         let info = |model: &ServerModelInfo| ModelInfo {
+            backend_parallel,
             is_demo: false,
             name: model.name.clone(),
             aliases: Vec::new(),

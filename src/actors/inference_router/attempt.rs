@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::inference::continuation::{STALLS_MAX, StreamTranscript, heartbeats_missed_max};
+use bizra_domain::inference::fairness::ClientFlow;
 use bizra_domain::inference::route::RouteStep;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{
     AnswerChunk, BackendAttempt, BackendError, BackendHealthSignal, GenerationResult,
     InferenceError, InferenceRequest, Tier, TimeoutStage, estimate,
 };
-use bizra_domain::ledger::UsageCounters;
+use bizra_domain::ledger::{UsageCounters, client_storage_id};
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
@@ -534,6 +535,10 @@ impl<'r> FailoverRunner<'r> {
             Ok(redacted) => redacted,
             Err(refusal) => return Ok(Err(refusal)),
         };
+        next.flow = Some(Box::new(ClientFlow {
+            client_id: client_storage_id(hold.client, &hold.reservation.account),
+            priority: hold.reservation.priority,
+        }));
         // Providers differ in whether they accept a seed, and none lets its answers be checked.
         let is_provider = backend.kind == "anthropic"
             || outbound.is_some() && matches!(backend.addr, BackendAddr::Actor(_));

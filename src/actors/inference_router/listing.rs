@@ -9,7 +9,8 @@ use bizra_domain::inference::route::{ModelAvailability, find_model};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
-use crate::actors::inference_router::{Backend, BackendAddr, peer};
+use crate::actors::inference_router::pool::BackendPool;
+use crate::actors::inference_router::{BackendAddr, peer};
 use crate::messages::addr::{CallError, Deadline};
 
 /// Timeout for a backend to list its models: slightly more than the two seconds that a health probe of a model server
@@ -27,7 +28,7 @@ const DEFAULT_AGE_MAX: Duration = Duration::from_secs(5);
 /// Cached model lists of all backends. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct BackendModelListCache {
-    backends: Arc<[Backend]>,
+    pool: BackendPool,
     seen: Arc<[Mutex<CachedBackendModelList>]>,
     /// Configured aliases, mapped to the model that each refers to.
     aliases: Arc<BTreeMap<String, String>>,
@@ -42,9 +43,9 @@ struct CachedBackendModelList {
 }
 
 impl BackendModelListCache {
-    pub(super) fn new(backends: Arc<[Backend]>, aliases: BTreeMap<String, String>) -> Self {
-        let seen = backends.iter().map(|_| Mutex::default()).collect();
-        Self { backends, seen, aliases: Arc::new(aliases) }
+    pub(super) fn new(pool: BackendPool, aliases: BTreeMap<String, String>) -> Self {
+        let seen = pool.backends().iter().map(|_| Mutex::default()).collect();
+        Self { pool, seen, aliases: Arc::new(aliases) }
     }
 
     fn with_aliases(&self, mut models: Vec<ModelInfo>) -> Vec<ModelInfo> {
@@ -85,7 +86,7 @@ impl BackendModelListCache {
     /// Refreshes the cached model lists of federation members. This needs no network request, so it can be done every
     /// time.
     fn refresh_peer_model_lists(&self, now: Instant) {
-        for (backend, seen) in self.backends.iter().zip(self.seen.iter()) {
+        for (backend, seen) in self.pool.backends().iter().zip(self.seen.iter()) {
             if let BackendAddr::Peer(place) = &backend.addr {
                 *lock(seen) = CachedBackendModelList {
                     at: Some(now),
@@ -129,11 +130,17 @@ impl BackendModelListCache {
     }
 
     /// Queries all backends and returns their model lists in order. A backend that does not respond keeps its last
-    /// list: being busy does not mean that it has no models.
+    /// list: being busy does not mean that it has no models. Also applies the concurrency limits that they report.
     pub(super) async fn refresh(&self, deadline: Deadline) -> Vec<Vec<ModelInfo>> {
         let deadline = deadline.capped_to_timeout(LIST_TIMEOUT);
-        let asked = self.backends.iter().zip(self.seen.iter()).map(async |(backend, seen)| {
+        let backends = self.pool.backends().iter().zip(self.seen.iter()).enumerate();
+        let asked = backends.map(async |(index, (backend, seen))| {
             let answer = backend.addr.models(deadline).await;
+            if let Ok(Some(models)) = &answer
+                && let Some(limit) = models.first().and_then(|it| it.backend_parallel)
+            {
+                self.pool.set_concurrency_limit(index, limit);
+            }
             update_cached_models(
                 &mut lock(seen),
                 answer.map(|models| models.map(|it| self.with_aliases(it))),

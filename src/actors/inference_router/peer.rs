@@ -71,6 +71,7 @@ const PEER_REQUEST_KINDS: [InferenceRequestKind; 5] = [
 pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
     let Some(link) = slot.current_peer() else { return Vec::new() };
     let model = |model: &SharedModel| ModelInfo {
+        backend_parallel: None,
         name: model.name.clone(),
         aliases: Vec::new(),
         tier: Tier::Pool,

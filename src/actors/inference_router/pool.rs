@@ -202,7 +202,16 @@ impl BackendPool {
     }
 
     pub(super) fn set_concurrency_limit(&self, index: usize, concurrency_limit: usize) {
-        self.state().backends[index].admission.set_concurrency_limit(concurrency_limit);
+        let mut known = self.state();
+        let BackendPoolMutableState { backends, shares, .. } = &mut *known;
+        let BackendQueueState { admission, waiters, .. } = &mut backends[index];
+        admission.set_concurrency_limit(concurrency_limit);
+        while let Some(next) = admission.admit_next(shares) {
+            if let Some(waiter) = waiters.remove(&next) {
+                // The receiver is alive: a cancelled request removes its waiter first.
+                let _ = waiter.send(QueueAdmissionResult::Admitted);
+            }
+        }
     }
 
     /// Whether the circuit breaker of `model` on the backend would let a request through.
@@ -444,7 +453,7 @@ impl Drop for BackendSlotOrQueuePosition {
         let backend_state = &mut backends[self.index];
         if let Some((client, priority, since)) = self.holder {
             let weight =
-                self.pool.backends()[self.index].parallel.max(1) as f64 * f64::from(priority);
+                backend_state.admission.concurrency_limit().max(1) as f64 * f64::from(priority);
             shares.record_request_cost(client, self.index, since.elapsed().as_secs_f64() / weight);
         }
         let is_inside = match &mut self.queued {

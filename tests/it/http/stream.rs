@@ -160,6 +160,7 @@ async fn generate(
 /// Returns a model that has the same name in every tier.
 fn model(tier: Tier) -> ModelInfo {
     ModelInfo {
+        backend_parallel: None,
         calls_tools: false,
         reads_images: false,
         forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],

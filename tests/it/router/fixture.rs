@@ -233,6 +233,7 @@ pub(crate) fn model(backend: &str) -> String {
 /// Returns the listing entry of a backend's model.
 pub(crate) fn listed(backend: &str, tier: Tier, is_available: bool) -> ModelInfo {
     ModelInfo {
+        backend_parallel: None,
         calls_tools: false,
         reads_images: false,
         forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],

@@ -1,8 +1,8 @@
 //! Tests of the inference router over scripted backends, and of the edge backend through its actor address.
 
-mod double;
+pub(crate) mod double;
 mod edge;
 mod failover;
-mod fixture;
+pub(crate) mod fixture;
 mod order;
 mod queue;

@@ -1,5 +1,6 @@
 //! Builds model server clients from the `[inference]` configuration.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bizra_os::private_file;
@@ -57,15 +58,14 @@ impl ConfiguredServer {
         all
     }
 
+    pub(super) fn host(&self) -> Option<String> {
+        self.config.url.parse::<reqwest::Url>().ok()?.host_str().map(str::to_owned)
+    }
+
     /// Returns the server's host name if it counts as external (such as a cloud provider), or `None` if it is internal.
     /// An unparsable URL counts as external.
     pub fn external_host(&self) -> Option<String> {
-        let host = self
-            .config
-            .url
-            .parse::<reqwest::Url>()
-            .ok()
-            .and_then(|url| url.host_str().map(str::to_owned));
+        let host = self.host();
         let is_private =
             host.as_deref().is_some_and(bizra_domain::inference::egress::is_private_host);
         self.config.external.unwrap_or(!is_private).then(|| host.unwrap_or_default())
@@ -76,6 +76,14 @@ impl ConfiguredServer {
     /// # Errors
     /// If the API key file or CA file is unusable, or the URL is invalid.
     pub fn client(&self) -> Result<ModelServer, ServerConfigError> {
+        self.client_at(None)
+    }
+
+    /// Like [`Self::client`], but connects only to `address` if one is given.
+    pub(super) fn client_at(
+        &self,
+        address: Option<IpAddr>,
+    ) -> Result<ModelServer, ServerConfigError> {
         let config = &self.config;
         let bad = |key: &str, reason: String| ServerConfigError {
             key: format!("{}.{key}", self.section),
@@ -104,6 +112,8 @@ impl ConfiguredServer {
             ca_file: config.ca_file.clone(),
             proxy: config.proxy.clone(),
             closes_connections: false,
+            headers: config.headers.clone(),
+            pinned_address: self.host().zip(address),
         };
         let key = if access.ca_file.is_some() { "ca_file" } else { "url" };
         let server = ModelServer::new(self.kind, &config.url, waits, &access);

@@ -68,7 +68,8 @@ impl AdmissionController {
         self.rules.parallel
     }
 
-    /// Sets the maximum number of concurrent requests. Takes effect once the queue is empty.
+    /// Sets the maximum number of concurrent requests. After an increase, call [`Self::admit_next`] to fill
+    /// the new slots.
     pub fn set_concurrency_limit(&mut self, limit: usize) {
         self.rules.parallel = limit;
     }
@@ -113,6 +114,14 @@ impl AdmissionController {
             self.service_s = Some(self.service_s.map_or(took_s, mean));
         }
         self.running = self.running.saturating_sub(1);
+        self.admit_next(recent_usage)
+    }
+
+    /// Starts the next queued request and returns it, if a slot is free.
+    pub fn admit_next(&mut self, recent_usage: &RecentClientUsage) -> Option<QueueTicket> {
+        if self.running >= self.rules.parallel {
+            return None;
+        }
         let shares =
             self.turns.iter().map(|(client, _)| recent_usage.dominant_share(*client)).enumerate();
         let (least, _) = shares.min_by(|a, b| a.1.total_cmp(&b.1))?;

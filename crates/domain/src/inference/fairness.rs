@@ -5,6 +5,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use bizra_proof::digest::domain_separated_digest;
+
 use crate::rate::ClientIdentity;
 
 /// Factor by which every client's recorded usage is multiplied after each request, so that old usage fades. A
@@ -44,6 +46,24 @@ impl RecentClientUsage {
     pub fn dominant_share(&self, client: ClientIdentity) -> f64 {
         let Some((last, used)) = self.clients.get(&client) else { return 0.0 };
         used.values().copied().fold(0.0, f64::max) * decay_factor(self.requests - last)
+    }
+}
+
+/// Client and priority of a request, for a model server that does its own fair queueing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientFlow {
+    /// Client id from [`client_storage_id`](crate::ledger::client_storage_id).
+    pub client_id: String,
+    /// Scheduling weight, 1 to 10.
+    pub priority: u8,
+}
+
+impl ClientFlow {
+    /// Returns the client's pseudonym: 16 hex digits, the same on every node that has its API key.
+    pub fn fairness_id(&self) -> String {
+        // Unrelated to the cache salt, which must stay secret: gateways publish this id as a metric label.
+        let digest = domain_separated_digest(format!("fairness\0{}", self.client_id).as_bytes());
+        format!("{:.16}", digest.to_hex())
     }
 }
 

@@ -440,6 +440,7 @@ impl RawInferenceRequest {
             load: self.load,
             is_from_peer: false,
             cache_salt: None,
+            flow: None,
             salt: None,
             session_id: None,
             source_texts: Vec::new(),

@@ -329,6 +329,7 @@ fn a_prompt_leaves_only_when_that_is_asked_for_or_enabled() {
 #[test]
 fn a_model_is_found_by_all_its_names_in_any_spelling() {
     let model = |name: &str, aliases: &[&str]| ModelInfo {
+        backend_parallel: None,
         calls_tools: false,
         reads_images: false,
         forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
