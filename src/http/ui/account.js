@@ -1,5 +1,5 @@
 // Sign-in with an API key or the node's token.
-import { html, useEffect, useRef, useState } from "./preact.js";
+import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { exportChat, hasUnsavedWork, unsavedChats } from "./conversation.js";
 import { accessError, account, enter, promptSignIn, signIn, signInPrompt, signOut } from "./node.js";
 import { Problem } from "./words.js";
@@ -41,7 +41,7 @@ function SignInForm({ title, reason, close }) {
 export function SignInDialog() {
   const prompt = signInPrompt.use();
   const dialog = useRef();
-  useEffect(() => {
+  useLayoutEffect(() => {
     if (prompt) dialog.current.showModal();
     else dialog.current.close();
   }, [prompt]);

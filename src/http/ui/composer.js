@@ -1,5 +1,5 @@
 // Form for the next message, with its images, the choice of model, and the use of the context window.
-import { html, useEffect, useRef, useState } from "./preact.js";
+import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { ChatSettings } from "./chat-settings.js";
 import { changeSettings, usesMemory } from "./conversation.js";
 import { direction } from "./direction.js";
@@ -49,8 +49,10 @@ export function Composer({ chat, models, payload }) {
     chat.draft = text;
     box.current.dir = direction(text) ?? "ltr";
   };
-  useEffect(() => {
-    setDraft(box.current.value ||= chat.draft);
+  useLayoutEffect(() => {
+    setDraft(box.current.value = chat.draft);
+    // The user may have started a search while the conversation was loading.
+    if (document.activeElement?.matches("input")) return;
     // On a phone, the keyboard would cover the conversation.
     if (!matchMedia("(pointer: coarse)").matches) box.current.focus();
   }, []);

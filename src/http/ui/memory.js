@@ -1,5 +1,5 @@
 // Memory view: the user's documents, a test search, and preferences.
-import { html, useEffect, useState } from "./preact.js";
+import { html, useEffect, useLayoutEffect, useState } from "./preact.js";
 import { NodeError, act, events, promptSignIn, shared, useNode } from "./node.js";
 import { Problem } from "./words.js";
 
@@ -77,7 +77,7 @@ function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
 /** Accepts files that are dropped anywhere on the page: a near miss would make the browser open the file instead. */
 function useFileDrop() {
   const [isDragging, setIsDragging] = useState(false);
-  useEffect(() => {
+  useLayoutEffect(() => {
     const listening = new AbortController();
     for (const type of ["dragover", "dragleave", "drop"]) {
       addEventListener(type, (event) => {
@@ -149,16 +149,19 @@ function Search() {
 const languageNames = new Intl.DisplayNames(["en"], { type: "language" });
 const choiceTitle = (type, value) => (type === "language" ? languageNames.of(value) : value[0].toUpperCase() + value.slice(1).replaceAll("_", " "));
 
+/** Latest change of a preference. Changes are sent in sequence, because each response replaces the whole list. */
+let lastChange = Promise.resolve();
+
 function Preferences() {
   const [own, setOwn] = useState(null);
   const [error, setError] = useState(null);
   useEffect(() => {
     act("GET", "/api/v1/preferences/own").then((response) => response.json()).then(setOwn, setError);
   }, []);
-  const set = (change) => post("/api/v1/preferences/set", change).then(
+  const set = (change) => (lastChange = lastChange.then(() => post("/api/v1/preferences/set", change)).then(
     (stored) => (setOwn((last) => ({ ...last, ...stored })), setError(null), true),
     (error) => (setError(error), false),
-  );
+  ));
   const addNote = async (event) => {
     event.preventDefault();
     const form = event.target;

@@ -1,5 +1,5 @@
 // One message of a conversation. An answer shows its reasoning, tool calls, sources and proof.
-import { Component, html, useEffect, useRef, useState } from "./preact.js";
+import { Component, html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { branch, citedNumbers, showVersion } from "./conversation.js";
 import { direction } from "./direction.js";
 import { answer, ask, promptOf } from "./generation.js";
@@ -115,7 +115,8 @@ const CopyButton = ({ text }) => text && html`<${IconButton} icon="copy" label="
 
 function Editor({ chat, message: { text, images, parent }, close }) {
   const box = useRef();
-  useEffect(() => {
+  // `useEffect` runs after the next frame, and would overwrite what was typed by then.
+  useLayoutEffect(() => {
     box.current.value = text;
     box.current.focus();
   }, []);

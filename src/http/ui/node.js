@@ -1,5 +1,5 @@
 // Client for the node's public API: requests, streams, events and sign-in.
-import { useEffect, useState } from "./preact.js";
+import { useEffect, useLayoutEffect, useState } from "./preact.js";
 
 /** Creates shared state. Components that call `use` re-render when it is set. */
 export function shared(value) {
@@ -12,7 +12,8 @@ export function shared(value) {
     },
     use() {
       const [, draw] = useState(value);
-      useEffect(() => {
+      // `useEffect` runs after the next frame, and the component would show a stale value until then.
+      useLayoutEffect(() => {
         drawn.add(draw);
         draw(value);
         return () => drawn.delete(draw);

@@ -1,5 +1,5 @@
 // Envelope dialog: validity, gate verdicts and download.
-import { html, useEffect, useRef, useState } from "./preact.js";
+import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { act, shared } from "./node.js";
 import { Dot, Facts, Problem, download } from "./words.js";
 
@@ -68,7 +68,7 @@ export function ProofDialog() {
   const open = shown.use();
   const dialog = useRef();
   const [error, setError] = useState(null);
-  useEffect(() => {
+  useLayoutEffect(() => {
     setError(null);
     if (open) dialog.current.showModal();
   }, [open]);

@@ -76,7 +76,7 @@ function Conversation({ chat, models, openList }) {
   const { id, title, messages, leaf, isLoading, loadError, saveError, notice } = chat.use();
   const shown = useMemo(() => branch(messages, leaf), [leaf, messages.length, chat.get().revision]);
   const hasMessages = shown.length > 0;
-  useEffect(() => {
+  useLayoutEffect(() => {
     // The address names the conversation from its first message on, so that it can be reloaded and bookmarked.
     if (hasMessages && location.hash.startsWith("#talk") === Boolean(location.hash)) location.replace(`#talk/${id}`);
   }, [id, hasMessages]);
