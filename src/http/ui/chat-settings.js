@@ -23,11 +23,16 @@ const REASONING_EFFORTS = ["none", "low", "medium", "high"];
 function ToolChoice({ chosen, setChosen }) {
   const [{ tools, error }, setTools] = useState({});
   useEffect(() => {
-    // An MCP server that is still starting lists no tools.
-    const fetchTools = () => listTools().then((tools) => setTools({ tools }), (error) => setTools({ error }));
-    const timer = setInterval(fetchTools, TOOLS_POLL_MS);
-    fetchTools();
-    return () => clearInterval(timer);
+    let isOpen = true;
+    // An MCP server that failed to start lists no tools. One request at a time: they wait for a starting server, and
+    // would take all of the browser's six connections to the node.
+    const poll = async () => {
+      if (!isOpen) return;
+      setTools(await listTools().then((tools) => ({ tools }), (error) => ({ error })));
+      setTimeout(poll, TOOLS_POLL_MS);
+    };
+    poll();
+    return () => { isOpen = false; };
   }, []);
   const toggle = (name) => setChosen(chosen.includes(name) ? chosen.filter((it) => it !== name) : [...chosen, name]);
   const missing = tools ? chosen.filter((name) => !tools.some((it) => it.name === name)) : [];
