@@ -119,6 +119,7 @@ async function renderPending() {
       root.classList.toggle("plain", !sections && text !== "");
       if (sections) await patch(root, sections);
       else root.textContent = text;
+      root.setAttribute("aria-busy", pending.has(root));
     }
     // Leaves the processor to the model while a long answer streams.
     await sleep(Math.min(2 * parseMs, 250));
@@ -133,6 +134,8 @@ function copyCode({ target }) {
 export function Markdown({ text }) {
   const root = useRef();
   useLayoutEffect(() => {
+    // Formatting lags behind the stream, so the text can be incomplete after the answer has ended.
+    root.current.setAttribute("aria-busy", true);
     pending.set(root.current, text);
     renderPending();
   }, [text]);

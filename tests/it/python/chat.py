@@ -6,6 +6,7 @@ chat.py BROWSER URL TOKEN    needs a node with scripted_model.py as an external 
 
 import json
 import sys
+from contextlib import contextmanager
 
 from axe_playwright_python.sync_playwright import Axe
 from page import PHONE, WIDE, ask, opened
@@ -62,22 +63,43 @@ $\href{javascript:alert(1)}{x} \includegraphics{https://example.org/leak.png}$
 </code><h1>
 ```"""
 
+# The confirmation of a copy disappears by itself, so polling can miss it.
+RECORD_COPIED = """it => new MutationObserver(() => {
+  if (it.matches(".copied")) it.dataset.wasCopied = true;
+}).observe(it, { attributeFilter: ["class"] })"""
+
+# Clicks, lets Preact render, and returns the focused field's text before any further input event could arrive.
+CLICK_AND_READ_FIELD = "async it => { await it.click(); return document.activeElement.value; }"
+
 
 def button(scope, name: str):
     return scope.get_by_role("button", name=name, exact=True)
 
 
 def answered(page: Page, text: str):
-    """Sends `text`, and returns its answer once that has a valid proof."""
+    """Sends `text`, and returns its answer once that is fully rendered and has a valid proof."""
     count = page.locator(".answered").count()
     ask(page, text)
     expect(page.locator(".answered").nth(count)).to_contain_text("Valid proof")
     expect(button(page, "Send")).to_be_visible()
+    expect(page.locator(".markdown[aria-busy=true]")).to_have_count(0)
     return page.locator(".answered").last
 
 
 def saved(page: Page) -> None:
     expect(page.locator(".conversation")).to_have_attribute("data-saved", "true")
+
+
+@contextmanager
+def stale_list(page: Page):
+    """Blocks the list of conversations, from which `page` would learn of changes made elsewhere.
+
+    Enter it before the conversation is created: each save starts a request for the list, which `saved` does not await.
+    """
+    pattern = "**/api/v1/conversations?*"
+    page.route(pattern, lambda it: it.abort())
+    yield
+    page.unroute(pattern)
 
 
 def new_chat(page: Page) -> None:
@@ -119,8 +141,10 @@ def markdown(page: Page) -> None:
             expect(page.locator(".answered")).to_contain_text("Stopped")
             saved(page)
             page.reload()
-    button(answer, "Copy code").click()
-    expect(answer.locator(".copied")).to_be_visible()
+    copy = button(answer, "Copy code")
+    copy.evaluate(RECORD_COPIED)
+    copy.click()
+    expect(copy).to_have_attribute("data-was-copied", "true")
     assert page.evaluate("navigator.clipboard.readText()") == CODE
     expect(page.locator(".bubble").get_by_text(ARABIC)).to_have_css("direction", "rtl")
 
@@ -148,7 +172,6 @@ def settings_and_versions(page: Page) -> None:
     assert_accessible(page)
     button(page, "Save").click()
     answer = answered(page, "Request:")
-    expect(answer.locator("pre")).to_contain_text("}")
     request = json.loads(answer.locator("pre").text_content())
     assert request["messages"][0] == {"role": "system", "content": "Be brief."}, request
     assert request["temperature"] == 0 and 900 in (request.get("max_tokens"), request.get("max_completion_tokens")), request
@@ -158,7 +181,7 @@ def settings_and_versions(page: Page) -> None:
     expect(answer).not_to_contain_text("consider")
     answer.get_by_text("Reasoning").click()
     expect(answer.locator(".reasoning strong")).to_have_text("consider")
-    button(page, "Edit").last.click()
+    assert button(page, "Edit").last.evaluate(CLICK_AND_READ_FIELD) == "Think: first"
     page.get_by_label("Edited text").fill("second")
     page.keyboard.press("Enter")
     expect(answer).to_contain_text("second")
@@ -244,10 +267,18 @@ def conversations(page: Page, other: Page) -> None:
     answered(page, "Bread needs flour")
     answered(page, "and some yeast")
     saved(page)
-    other.reload()
+    # A conversation that loads late leaves the focus in the search field.
+    held = []
+    other.route("**/api/v1/conversations/*", lambda it: held.append(it))
+    with other.expect_request("**/api/v1/conversations/*"):
+        other.reload()
     sidebar = other.get_by_role("navigation", name="Conversations")
     other.get_by_label("Search conversations").fill("YEAST")
     expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
+    held.pop().continue_()
+    expect(other.locator(".answered")).to_contain_text("Valid proof")
+    other.unroute_all()
+    expect(other.get_by_label("Search conversations")).to_be_focused()
     sidebar.get_by_role("link", name="Bread").click()
     expect(other.locator(".answered")).to_have_count(2)
 
@@ -273,9 +304,6 @@ def conversations(page: Page, other: Page) -> None:
 
 def erased_and_deleted(page: Page, as_owner) -> None:
     """An open tab does not bring back an erased answer, nor a deleted conversation unless asked to."""
-    new_chat(page)
-    answered(page, "swordfish")
-    saved(page)
 
     def path() -> str:
         return f"/conversations/{page.url.rpartition('/')[2]}"
@@ -283,22 +311,27 @@ def erased_and_deleted(page: Page, as_owner) -> None:
     def messages() -> list[dict]:
         return as_owner("GET", path())["content"]["messages"]
 
-    as_owner("POST", "/pci/envelopes/erase", ids=[messages()[1]["envelope_id"]])
-    answered(page, "more")
-    expect(page.get_by_role("status")).to_contain_text("saved as a copy")
-    saved(page)
-    assert [it["text"] for it in messages()] == ["swordfish", "", "more", "more"] and not messages()[1]["metadata"]
+    with stale_list(page):
+        new_chat(page)
+        answered(page, "swordfish")
+        saved(page)
+        as_owner("POST", "/pci/envelopes/erase", ids=[messages()[1]["envelope_id"]])
+        answered(page, "more")
+        expect(page.get_by_role("status")).to_contain_text("saved as a copy")
+        saved(page)
+        assert [it["text"] for it in messages()] == ["swordfish", "", "more", "more"] and not messages()[1]["metadata"]
 
-    as_owner("DELETE", path())
-    count = len(as_owner("GET", "/conversations")["conversations"])
-    answered(page, "still here")
-    expect(page.get_by_role("alert")).to_contain_text("deleted elsewhere")
+        as_owner("DELETE", path())
+        count = len(as_owner("GET", "/conversations")["conversations"])
+        answered(page, "still here")
+        expect(page.locator(".conversation").get_by_role("alert")).to_contain_text("deleted elsewhere")
     expect(page.get_by_role("list", name="Not saved")).to_contain_text("swordfish")
     assert not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))"), "leaving must warn"
     assert len(as_owner("GET", "/conversations")["conversations"]) == count
     button(page, "Save as a new conversation").click()
     saved(page)
-    expect(page.get_by_role("list", name="Today").locator("[aria-current]")).to_have_text("swordfish")
+    expect(page.get_by_role("list", name="Not saved")).to_have_count(0)
+    expect(page.locator(".sidebar [aria-current]")).to_have_text("swordfish")
 
     as_owner("DELETE", path())
     page.evaluate("dispatchEvent(new Event('focus'))")
@@ -344,6 +377,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(answered(phone, MARKDOWN).locator("math")).to_have_count(4)
     assert phone.locator(".scroller").evaluate("it => it.scrollWidth <= it.clientWidth && it.clientWidth <= innerWidth")
     assert_accessible(phone)
+    saved(phone)
     button(phone, "Show conversations").click()
     expect(phone.locator(".sidebar li")).to_have_count(1)
     phone.set_viewport_size(WIDE)
@@ -363,7 +397,8 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(page.get_by_role("alert")).to_contain_text("conversation not found")
     settings_and_versions(page)
     memory(page, url, alice)
-    conversations(page, phone)
+    with stale_list(page):
+        conversations(page, phone)
 
     as_owner("DELETE", "/keys/alice")
     page.evaluate("dispatchEvent(new Event('focus'))")

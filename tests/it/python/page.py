@@ -29,7 +29,7 @@ WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 def opened(browser: Browser, url: str, errors: list[str], **context) -> Page:
     """A page whose errors are noted."""
     page = browser.new_context(**context).new_page()
-    page.set_default_timeout(WAIT_MS)
+    page.context.set_default_timeout(WAIT_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda said: errors.append(said.text) if said.type == "error" else None)
     page.goto(url)
