@@ -1,11 +1,12 @@
 //! Tests of the web UI at `/`, in a locally installed browser.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use bizra_config::{Config, McpServerConfig, ModelServerConfig};
 use bizra_omega::node;
 use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::Child;
 
 use crate::live::{self, SECOND};
 use crate::python;
@@ -18,6 +19,15 @@ pub(crate) fn browser() -> Result<PathBuf, String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut places = std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));
     places.find(|place| place.exists()).ok_or_else(|| format!("none of {}", names.join(", ")))
+}
+
+/// Starts a Python server and waits for the URL that it prints. Dropping the child kills the server.
+async fn serve(python: &Path, name: &str, args: &[&str]) -> (Child, String) {
+    let mut server = tokio::process::Command::new(python);
+    server.arg(python::script(name)).args(args).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut server = server.spawn().unwrap();
+    let url = BufReader::new(server.stdout.take().unwrap()).lines().next_line().await.unwrap();
+    (server, url.unwrap())
 }
 
 /// Runs a Python script against a node with this configuration; skips if there is no browser.
@@ -50,21 +60,19 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
-    let mut model = tokio::process::Command::new(&python);
-    model.arg(python::script("scripted_model.py")).stdout(Stdio::piped()).kill_on_drop(true);
-    let mut model = model.spawn().unwrap();
-    let url = BufReader::new(model.stdout.take().unwrap()).lines().next_line().await.unwrap();
+    let (_model, model_url) = serve(&python, "scripted_model.py", &[]).await;
+    // Over stdio, the SDK's imports would have to finish within the timeout of the MCP handshake.
+    let (_tools, url) = serve(&python, "mcp_peer.py", &["--http"]).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     tiny_bert::install(dir.path(), "embedder");
     config.inference.openai = vec![ModelServerConfig {
         name: "cloud".into(),
-        url: url.unwrap(),
+        url: model_url,
         external: Some(true),
         ..ModelServerConfig::default()
     }];
-    let tools = [python, python::script("mcp_peer.py")].map(|path| path.display().to_string());
-    config.agents.mcp = [("sdk".into(), McpServerConfig::Command(tools.into()))].into();
+    config.agents.mcp = [("sdk".into(), McpServerConfig::Http { url, api_key_file: None })].into();
     run("chat.py", config, &[]).await;
 }
 
