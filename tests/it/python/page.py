@@ -166,7 +166,7 @@ def crowds(browser: Browser, url: str, errors: list[str]) -> None:
 
 
 def looks(browser: Browser, url: str, errors: list[str]) -> None:
-    """Nothing is wider than a phone, and axe finds nothing that keeps people out."""
+    """Nothing is wider than a phone, and axe reports no violations."""
     for scheme, size in [("light", WIDE), ("dark", PHONE)]:
         page = opened(browser, url, errors, color_scheme=scheme, viewport=size)
         for view, content in VIEWS.items():
@@ -175,8 +175,7 @@ def looks(browser: Browser, url: str, errors: list[str]) -> None:
             too_wide = "[...document.querySelectorAll('main, main *')].some((it) => it.getBoundingClientRect().right > innerWidth)"
             assert not page.evaluate(too_wide), f"{view} is wider than {size['width']}"
             found = Axe().run(page).response["violations"]
-            grave = [(it["id"], it["nodes"][0]["html"]) for it in found if it["impact"] in ("serious", "critical")]
-            assert not grave, f"{view}, {scheme}: {grave}"
+            assert not found, (view, scheme, [(it["id"], it["nodes"][0]["html"]) for it in found])
 
 
 def test(browser: Browser, url: str, token: str) -> None:
